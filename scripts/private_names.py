@@ -49,7 +49,7 @@ def own_members(files: list[Path]) -> set[str]:
 
 
 def unlisted(folder: Path) -> Iterator[str]:
-    files = sorted(folder.rglob("*.py"))
+    files = sorted([*folder.rglob("*.py"), *(PACKAGE / "_attached" / folder.name).rglob("*.py")])
     own = own_members(files) | OF_NAMED_TUPLES
     for path in files:
         is_compat = path.name == "_compat.py"

@@ -18,7 +18,7 @@ from unittest import mock
 import torch
 
 import tierkeep
-from tierkeep._device._copy_check import RestoreCheck
+from tierkeep._state._copy_check import RestoreCheck
 
 ROUNDS = 11
 

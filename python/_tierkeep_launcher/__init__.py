@@ -25,9 +25,9 @@ def main() -> int:
     # A rehearsal and some steps of an export are written in Python.
     needs_python = {"export", "rehearse"} & set(sys.argv) and not saves_folder
     if spec is None or spec.loader is None or needs_python:
-        from tierkeep import _command
+        from tierkeep._cli import command
 
-        return _command.main()
+        return command.main()
     extension = module_from_spec(spec)
     spec.loader.exec_module(extension)
     # Python's own handler would act on Ctrl-C only after the command has ended.

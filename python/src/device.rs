@@ -1,5 +1,5 @@
 //! Copies tensors of a CUDA device into a slot: passes the core's calls on to
-//! `tierkeep._device._cuda.Stager`, which uses PyTorch.
+//! `tierkeep._state.device._cuda.Stager`, which uses PyTorch.
 //!
 //! # Invariants
 //!

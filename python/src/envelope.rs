@@ -1,4 +1,4 @@
-//! Encrypts the key of a job's own agents for its nodes (`tierkeep._nodes.mesh`).
+//! Encrypts the key of a job's own agents for its nodes (`tierkeep._cluster.nodes.mesh`).
 
 use std::sync::Mutex;
 

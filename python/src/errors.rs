@@ -44,7 +44,7 @@ pub(crate) fn exception(py: Python<'_>, error: &Error) -> PyErr {
             Error::Mismatch(differences) => class.call1((error.to_string(), differences.clone())),
             _ => {
                 let call =
-                    PyModule::import(py, "tierkeep._advice")?.call_method0("current_call")?;
+                    PyModule::import(py, "tierkeep._base._advice")?.call_method0("current_call")?;
                 let call: Option<String> = call.extract()?;
                 class.call1((advice::message(error, call.as_deref()),))
             }

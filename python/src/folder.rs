@@ -1,4 +1,4 @@
-//! The local folder of a run that has a bucket and a disk (`tierkeep._nodes.folder`).
+//! The local folder of a run that has a bucket and a disk (`tierkeep._cluster.nodes.folder`).
 
 use std::{ffi::OsString, path::PathBuf};
 

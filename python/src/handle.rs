@@ -68,7 +68,7 @@ pub(crate) struct Handle {
     ram_dir: PathBuf,
     cache: Mutex<Cache>,
     allow_pickle: HashSet<String>,
-    /// `tierkeep._device._cuda.Stager`.
+    /// `tierkeep._state.device._cuda.Stager`.
     stager: Py<PyAny>,
     /// Set once a save has met a tensor on a device. From then on slots are registered with CUDA.
     pins: OnceLock<()>,

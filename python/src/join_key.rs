@@ -1,4 +1,4 @@
-//! The key by which the nodes of a job prove access to the run's storage (`tierkeep._nodes.mesh`).
+//! The key by which the nodes of a job prove access to the run's storage (`tierkeep._cluster.nodes.mesh`).
 
 use std::{
     path::PathBuf,

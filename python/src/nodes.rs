@@ -1,4 +1,4 @@
-//! What the ranks of a job on several nodes need to know about their own node (`tierkeep._nodes`).
+//! What the ranks of a job on several nodes need to know about their own node (`tierkeep._cluster.nodes`).
 
 use std::{path::PathBuf, time::Duration};
 

@@ -33,7 +33,7 @@ from seeds import SEED
 from shared_memory import RAM_PARENT, reserved
 from threads import is_preparing_slots
 
-from tierkeep._checkpointer import driver
+from tierkeep._job.checkpointer import driver
 from tierkeep._run import _atexit, _stop
 
 

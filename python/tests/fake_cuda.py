@@ -35,8 +35,8 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from tierkeep._device._cuda import Stager
 from tierkeep._run import _session
+from tierkeep._state.device._cuda import Stager
 
 #: Defects of asynchronous work on the last device. Blocking copies stay correct.
 FAULTS = ("lost download", "flipped bit", "short upload", "early event", "ignored wait")

@@ -14,14 +14,14 @@ Start with `Checkpointer`.
 import os as _os
 
 from tierkeep import progress
-from tierkeep._checkpointer import Checkpointer
-from tierkeep._facts import Restored, StepInfo
-from tierkeep._job.managers.public import attach
-from tierkeep._loop.loop import Loop
-from tierkeep._rng import Rng
+from tierkeep._attached.public import attach
+from tierkeep._base._facts import Restored, StepInfo
+from tierkeep._job.checkpointer import Checkpointer
+from tierkeep._job.loop.loop import Loop
 from tierkeep._run._events import Event
 from tierkeep._run._load import latest_step, load, steps
 from tierkeep._run._remove import Removed, remove
+from tierkeep._state._rng import Rng
 from tierkeep._tierkeep import Progress, Save
 from tierkeep._tierkeep import __version__ as __version__
 from tierkeep.errors import (
@@ -64,6 +64,6 @@ __all__ = [
 ]
 
 if "_TIERKEEP_REHEARSAL" in _os.environ:
-    from tierkeep._rehearse import hosts as _rehearsal
+    from tierkeep._cli.rehearse import hosts as _rehearsal
 
     _rehearsal.install()

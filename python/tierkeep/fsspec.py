@@ -27,11 +27,11 @@ from typing import Any
 
 from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
 
-from tierkeep._nodes import reading
+from tierkeep._base.settings._address import anywhere
+from tierkeep._base.settings._names import Place, place
+from tierkeep._base.settings._versions import OLDEST, is_before
+from tierkeep._cluster.nodes import reading
 from tierkeep._restore._builder import Key, Part, empty
-from tierkeep._settings._address import anywhere
-from tierkeep._settings._names import Place, place
-from tierkeep._settings._versions import OLDEST, is_before
 from tierkeep._state._types import torch_if_imported
 from tierkeep._tierkeep import Found, Reader
 from tierkeep._weights import _dcp_steps

@@ -22,7 +22,7 @@ import torch.distributed.checkpoint as dcp
 from megatron.core.dist_checkpointing import ShardedObject, serialization
 from megatron.core.dist_checkpointing.strategies import torch as torch_dist
 
-from tierkeep._settings._versions import expect_names
+from tierkeep._base.settings._versions import expect_names
 from tierkeep.torch import StorageReader, StorageWriter
 
 _COMMON = "common_state"

@@ -37,12 +37,12 @@ from torch_checkpointing import CheckpointManager
 from torch_checkpointing.types import RankInfo
 from typing_extensions import Buffer
 
+from tierkeep._base.settings._address import anywhere
+from tierkeep._base.settings._names import Place, place
+from tierkeep._base.settings._retention import keeping
 from tierkeep._restore._builder import Part
-from tierkeep._settings._address import anywhere
-from tierkeep._settings._names import Place, place
-from tierkeep._settings._retention import keeping
+from tierkeep._state.torch._tensors import MADV_HUGEPAGE
 from tierkeep._tierkeep import Found, Reader, join_path
-from tierkeep._torch._tensors import MADV_HUGEPAGE
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
 from tierkeep.torch import _runs
 

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! This module guarantees that nobody uses a slot while a device writes to it. It does not start the
-//! copies on the device: the Python layer does (`python/tierkeep/_device/_cuda.py`), because only that
+//! copies on the device: the Python layer does (`python/tierkeep/_state/device/_cuda.py`), because only that
 //! layer knows whose tensors they are.
 //!
 //! # Invariants

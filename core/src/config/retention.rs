@@ -19,7 +19,7 @@ pub(crate) const KEEP_ALL: usize = usize::MAX / 2;
 pub(crate) const KEEP_LAST_ON_DISK: usize = 2;
 const KEEP_LAST_IN_BUCKET: usize = 3;
 
-/// Nodes without agents write to this subfolder of a `file://` bucket first (`tierkeep._nodes`).
+/// Nodes without agents write to this subfolder of a `file://` bucket first (`tierkeep._cluster.nodes`).
 const STAGING_FOLDER: &str = "_disk";
 
 /// The retention settings that a start gives, or that a run has. `None`: not set. 0 turns a rule off.

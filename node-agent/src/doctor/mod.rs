@@ -107,7 +107,7 @@ pub(crate) fn run(
         let ram_dir = ram_root.to_string_lossy();
         let task = serde_json::json!({ "findings": findings, "ram_dir": ram_dir, "json": json });
         let mut command = Command::new(python);
-        command.args(["-m", "tierkeep._device.doctor", &task.to_string()]);
+        command.args(["-m", "tierkeep._cli.doctor", &task.to_string()]);
         return Err(command.env("PYTHONSAFEPATH", "1").exec().into());
     }
     if args.devices {

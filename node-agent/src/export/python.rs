@@ -1,4 +1,4 @@
-//! Hands the work that needs a Python library to the Python package (`tierkeep/_export/_tasks.py`), after
+//! Hands the work that needs a Python library to the Python package (`tierkeep/_cli/export/_tasks.py`), after
 //! the arguments are parsed and the checkpoint is chosen and checked.
 
 use std::{fs::File, io::Write as _};

@@ -1,7 +1,7 @@
 //! Checks that a job can save on its nodes, and gives it its own agents if it needs them.
 //!
 //! The Python package has that plan for every `Checkpointer`, so a process of it runs beside this one
-//! (`python/tierkeep/_nodes/folder_job.py`). The stand-alone executable can only check.
+//! (`python/tierkeep/_cluster/nodes/folder_job.py`). The stand-alone executable can only check.
 
 use std::{
     io::{BufRead, BufReader, Write},
@@ -65,7 +65,7 @@ impl Planner {
             return check(group, config, needs_agents).map(|()| None);
         };
         let mut command = Command::new(python);
-        command.args(["-m", "tierkeep._nodes.folder_job"]).env("PYTHONSAFEPATH", "1");
+        command.args(["-m", "tierkeep._cluster.nodes.folder_job"]).env("PYTHONSAFEPATH", "1");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
         let mut planner = Self(command.spawn().at("start", python)?);
         let bucket = config.bucket.as_ref();

@@ -1,6 +1,6 @@
 //! `tierkeep run` without `--folder`: the Python package attaches its callback to the command's trainer.
 //!
-//! `python/tierkeep/_attach` is the part inside the training processes, and lists their reports.
+//! `python/tierkeep/_attached` is the part inside the training processes, and lists their reports.
 //!
 //! # Invariants
 //!

@@ -5,7 +5,7 @@
 //!
 //! - A flag replaces its variable, and means what the argument of `Checkpointer` with its name means.
 //! - A flag that the command line shows to have no effect is refused. If the script's own argument replaces
-//!   one, the script warns (`python/tierkeep/_settings/_ignored.py`).
+//!   one, the script warns (`python/tierkeep/_base/settings/_ignored.py`).
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! `tierkeep agent job DIR`: the life of an agent that a job has started for itself.
 //!
-//! The job (`python/tierkeep/_nodes/job_agent.py`) and the agent share these files in `DIR`:
+//! The job (`python/tierkeep/_cluster/nodes/job_agent.py`) and the agent share these files in `DIR`:
 //!
 //! | file | meaning |
 //! |---|---|

@@ -31,15 +31,19 @@ def _wrap(owner: Any, method: str, adapter: str, function: str = "train") -> Non
     setattr(owner, method, attached)
 
 
-def _attach(module: str = "_job.launcher") -> Any:
+def _launcher() -> Any:
     try:
-        import_module("tierkeep._job.launcher")
+        return import_module("tierkeep._job.launcher")
     except Exception as error:
         raise RuntimeError(
             f"`tierkeep run` cannot load tierkeep in {sys.executable} ({error}): install the same "
             "release of tierkeep in that environment, or use `tierkeep run --folder`"
         ) from error
-    return import_module(f"tierkeep.{module}")
+
+
+def _attach(module: str) -> Any:
+    _launcher()
+    return import_module(f"tierkeep._attached.{module}")
 
 
 def _watch_optimizers(module: Any) -> None:
@@ -49,38 +53,38 @@ def _watch_optimizers(module: Any) -> None:
         nonlocal has_stepped
         if not has_stepped:
             has_stepped = True
-            _attach().on_first_step()
+            _launcher().on_first_step()
 
     if hasattr(module, "register_optimizer_step_post_hook"):
         module.register_optimizer_step_post_hook(on_step)
 
 
 def _wrap_transformers(module: Any) -> None:
-    _wrap(module.Trainer, "train", "transformers._attach")
+    _wrap(module.Trainer, "train", "transformers")
 
 
 def _wrap_lightning(module: Any) -> None:
-    _wrap(module.Trainer, "fit", "lightning._attach")
+    _wrap(module.Trainer, "fit", "lightning")
 
 
 def _wrap_orbax(module: Any) -> None:
-    _wrap(module.CheckpointManager, "__init__", "orbax._attach.v0", "construct")
+    _wrap(module.CheckpointManager, "__init__", "orbax.v0", "construct")
 
 
 def _wrap_orbax_v1(module: Any) -> None:
-    _wrap(module.Checkpointer, "__init__", "orbax._attach.v1", "construct")
+    _wrap(module.Checkpointer, "__init__", "orbax.v1", "construct")
 
 
 def _wrap_maxtext(module: Any) -> None:
-    _attach("_maxtext").patch()
+    _attach("maxtext").patch()
 
 
 def _wrap_torchtitan(module: Any) -> None:
-    _attach("_torchtitan").patch()
+    _attach("torchtitan").patch()
 
 
 def _wrap_megatron(module: Any) -> None:
-    _attach("_megatron.trainer").patch()
+    _attach("megatron.trainer").patch()
 
 
 _HOOKS = {

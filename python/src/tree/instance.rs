@@ -77,7 +77,7 @@ impl<'py> Walk<'_, 'py> {
         let (state, of_module) = self.state_dict(object).inspect_err(|error| {
             // The exception comes from the object. Only add the path to it.
             let note = format!("(while saving {})", self.place());
-            let _ = PyModule::import(self.py, "tierkeep._notes")
+            let _ = PyModule::import(self.py, "tierkeep._base._notes")
                 .and_then(|notes| notes.call_method1("add_note", (error.value(self.py), note)));
         })?;
         let outer = std::mem::replace(&mut self.in_module, of_module);

@@ -1,4 +1,4 @@
-//! Arrays of JAX, and the nodes of its trees. `tierkeep/_jax.py` has the Python part.
+//! Arrays of JAX, and the nodes of its trees. `tierkeep/_state/_jax.py` has the Python part.
 
 use pyo3::{
     intern,
@@ -11,14 +11,14 @@ use tierkeep::state::value::{Lib, TensorRef, Value};
 use super::Walk;
 use crate::types::{ml_dtype, numpy_dtype};
 
-/// A function of `tierkeep._jax`.
+/// A function of `tierkeep._state._jax`.
 fn helper<'py>(
     py: Python<'py>,
     cell: &'static PyOnceLock<Py<PyAny>>,
     name: &str,
 ) -> PyResult<Bound<'py, PyAny>> {
     let found = cell.get_or_try_init(py, || {
-        PyModule::import(py, "tierkeep._jax")?.getattr(name).map(Bound::unbind)
+        PyModule::import(py, "tierkeep._state._jax")?.getattr(name).map(Bound::unbind)
     })?;
     Ok(found.bind(py).clone())
 }

@@ -23,7 +23,7 @@ from same import fingerprint, same
 from torch import nn
 
 import tierkeep
-from tierkeep._checkpointer import driver
+from tierkeep._job.checkpointer import driver
 from tierkeep.accelerate import Keeper
 from tierkeep.accelerate._common import RankState
 from tierkeep.accelerate._keeper import _Count

@@ -7,7 +7,7 @@ import uuid
 import torch
 
 import tierkeep
-from tierkeep._checkpointer import driver
+from tierkeep._job.checkpointer import driver
 from tierkeep.accelerate._common import RankState, named
 
 

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, RandomSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import tierkeep.lightning
-from tierkeep._loaders.of_accelerate import Place
+from tierkeep._job.loaders.of_accelerate import Place
 from tierkeep.accelerate import Keeper
 from tierkeep.accelerate._passes import FollowedPlace
 from tierkeep.lightning._loaders import Loaders

@@ -36,7 +36,7 @@ from versions import has
 import tierkeep
 import tierkeep.lightning
 from tierkeep._run import _stop
-from tierkeep._torch._trainable import Trainable
+from tierkeep._state.torch._trainable import Trainable
 from tierkeep.lightning import (
     CheckpointCallback,
 )

@@ -16,7 +16,7 @@ from torch.nn.utils import prune
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import tierkeep
-from tierkeep._torch import _base_hash, _trained
+from tierkeep._state.torch import _base_hash, _trained
 from tierkeep.transformers import CheckpointCallback
 
 pytestmark = pytest.mark.usefixtures("run")

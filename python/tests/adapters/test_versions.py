@@ -12,9 +12,9 @@ from processes import ended, python
 from repository import ROOT
 
 from tierkeep import InvalidError
-from tierkeep._ranks import jax_job
-from tierkeep._settings import _versions
-from tierkeep._settings._versions import OLDEST, release
+from tierkeep._base.settings import _versions
+from tierkeep._base.settings._versions import OLDEST, release
+from tierkeep._cluster.ranks import jax_job
 
 PYTHON = ROOT / "python"
 

@@ -11,9 +11,9 @@ import pytest
 import torch
 
 import tierkeep
-from tierkeep._advice import WayIn
-from tierkeep._checkpointer import driver
+from tierkeep._base._advice import WayIn
 from tierkeep._job import arguments, edits
+from tierkeep._job.checkpointer import driver
 
 
 def described(world_size: int = 1, module: str = "trl.trainer", **values: Any) -> Any:

@@ -23,9 +23,9 @@ from versions import needs
 
 import tierkeep
 import tierkeep.orbax
-from tierkeep import _maxtext
-from tierkeep._job.managers import plan
-from tierkeep._job.managers import run as attached
+from tierkeep._attached import maxtext
+from tierkeep._attached.managers import plan
+from tierkeep._attached.managers import run as attached
 
 pytestmark = pytest.mark.slow
 
@@ -279,7 +279,7 @@ def test_new_checkpointer_skips_an_abandoned_native_step(start, folder):
 def test_job_goes_back_from_a_native_step_with_nan(
     start, folder, monkeypatch, every, can_move, expected
 ):
-    monkeypatch.setattr("tierkeep._job.managers.rollback.is_url", lambda _: not can_move)
+    monkeypatch.setattr("tierkeep._attached.managers.rollback.is_url", lambda _: not can_move)
     starts = []
     for _ in expected:
         with contextlib.suppress(SystemExit), start(every=every), old(folder) as manager:
@@ -455,7 +455,7 @@ def test_refused_rollback_changes_nothing(job, folder, run, monkeypatch):
     job(9)
     with pytest.raises(tierkeep.CheckpointNotFoundError, match=r"\[3, 4, 6, 8, 9\]"):
         job(9, "5")
-    monkeypatch.setattr("tierkeep._job.managers.rollback.is_url", lambda _: True)
+    monkeypatch.setattr("tierkeep._attached.managers.rollback.is_url", lambda _: True)
     with pytest.raises(tierkeep.InvalidError, match=r"\[8\] in a bucket"):
         job(9, "6")
     assert tierkeep.latest_step(run) == 9
@@ -510,7 +510,7 @@ def test_job_with_the_adapter_keeps_its_own_run(start, folder, run):
 
 
 def test_changed_manager_is_refused_before_training(monkeypatch):
-    from tierkeep.orbax._attach import manager, v0
+    from tierkeep._attached.orbax import manager, v0
 
     monkeypatch.setattr(ocp.CheckpointManager, "save", lambda self, number: None)
     with pytest.raises(tierkeep.InvalidError, match="has no argument step in save"):
@@ -582,11 +582,11 @@ def test_olmo_input_gets_the_resumed_step_or_a_warning(
     with start(), old(folder) as manager:
         for step in (4, 5):
             manager.save(step, args=args.StandardSave({"w": np.ones(1)}))
-    monkeypatch.setattr(_maxtext, "_folders", set())  # As in a new process.
+    monkeypatch.setattr(maxtext, "_folders", set())  # As in a new process.
     if is_input_first:
-        assert _maxtext._olmo_step(lambda _: 4, config) == 4
+        assert maxtext._olmo_step(lambda _: 4, config) == 4
     with start(), old(folder):
-        assert _maxtext._olmo_step(lambda _: 4, config) == 5
+        assert maxtext._olmo_step(lambda _: 4, config) == 5
     assert ("data is repeated" in caplog.text) == is_input_first
 
 
@@ -594,7 +594,7 @@ def test_only_maxtext_inputs_that_cannot_follow_get_a_warning():
     def warned(step, olmo_step, **settings):
         kinds = ("synthetic", "grain", "olmo_grain", "hf", "tfds", "c4_mlperf", "new")
         configs = (types.SimpleNamespace(dataset_type=kind, **settings) for kind in kinds)
-        return {it.dataset_type for it in configs if _maxtext.input_warning(it, step, olmo_step)}
+        return {it.dataset_type for it in configs if maxtext.input_warning(it, step, olmo_step)}
 
     assert warned(5, 5) == {"hf", "tfds", "c4_mlperf", "new"}
     assert warned(5, None) - warned(5, 5) == {"olmo_grain"}

@@ -2,7 +2,7 @@
 
 import itertools
 
-from tierkeep._megatron.choice import Asked, Flags, asked, source
+from tierkeep._attached.megatron.choice import Asked, Flags, asked, source
 
 ALL = [
     Flags(*values)

@@ -144,7 +144,7 @@ def test_runs_that_an_earlier_release_has_mixed_are_separated(run, ram, urls, tm
 def test_leader_refuses_a_folder_that_its_rank_took_for_its_own(run, urls, monkeypatch):
     train(urls[0], run.parent, "a")
     choice = (str(run), True, None, None)
-    monkeypatch.setattr("tierkeep._nodes.folder.choose_folder", lambda *_: choice)
+    monkeypatch.setattr("tierkeep._cluster.nodes.folder.choose_folder", lambda *_: choice)
     with pytest.raises(tierkeep.InvalidError, match=f"belongs to {urls[0]}. Give this job another"):
         train(urls[1], run.parent, "b")
 

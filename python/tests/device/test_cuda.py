@@ -20,7 +20,7 @@ from repository import TESTS
 from same import fingerprint
 
 import tierkeep
-from tierkeep._device import _pinning
+from tierkeep._state.device import _pinning
 
 pytestmark = [pytest.mark.tmpfs, pytest.mark.usefixtures("two_slots")]
 

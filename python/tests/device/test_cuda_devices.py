@@ -15,8 +15,9 @@ from same import fingerprint
 import tierkeep
 import tierkeep.torch
 from tierkeep import _tierkeep
-from tierkeep._device import _copy_check, _cuda, _pinning
 from tierkeep._restore import _upload
+from tierkeep._state import _copy_check
+from tierkeep._state.device import _cuda, _pinning
 
 pytestmark = pytest.mark.tmpfs
 

@@ -21,10 +21,11 @@ from same import fingerprint
 
 import tierkeep
 import tierkeep.torch
-from tierkeep._checkpointer import driver
-from tierkeep._device import _copy_check, _cuda, _pinning
+from tierkeep._job.checkpointer import driver
 from tierkeep._restore import _direct, _upload
 from tierkeep._restore._builder import collector_paused
+from tierkeep._state import _copy_check
+from tierkeep._state.device import _cuda, _pinning
 
 pytestmark = [pytest.mark.tmpfs, pytest.mark.usefixtures("two_slots")]
 

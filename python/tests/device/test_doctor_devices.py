@@ -21,13 +21,13 @@ SCRIPT = """
     from repository import TESTS
     sys.path.append(str(TESTS))
     from fake_cuda import simulated
-    from tierkeep._device import _trial, doctor
+    from tierkeep._cli import device_trial, doctor
     ram, count, fault = sys.argv[1:]
-    _trial._DELAY_CYCLES = 0
+    device_trial._DELAY_CYCLES = 0
     if fault == "hang":
-        _trial._checksums = lambda _: (print(os.getpid(), flush=True), time.sleep(600))
+        device_trial._checksums = lambda _: (print(os.getpid(), flush=True), time.sleep(600))
     if fault == "crash":
-        _trial._checksums = lambda _: os._exit(3)
+        device_trial._checksums = lambda _: os._exit(3)
     with simulated(int(count), None if fault in ("hang", "crash", "") else fault):
         sys.exit(doctor.main({"findings": [], "ram_dir": ram, "json": True}))
 """

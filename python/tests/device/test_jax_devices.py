@@ -17,8 +17,8 @@ import pytest
 from versions import needs
 
 import tierkeep
-from tierkeep import _jax
 from tierkeep._restore import _upload
+from tierkeep._state import _jax
 from tierkeep._tierkeep import Handle
 
 SHARD_BYTES = 16 << 10

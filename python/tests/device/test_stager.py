@@ -17,8 +17,8 @@ import torch
 from same import raw
 
 import tierkeep
-from tierkeep._device import _cuda
 from tierkeep._restore import _upload
+from tierkeep._state.device import _cuda
 
 pytestmark = pytest.mark.tmpfs
 

@@ -73,8 +73,8 @@ def test_migration_keeps_the_weights_and_the_optimizer(ram: Path, tmp_path: Path
     recipes = [MODEL + it for it in code("guides/export.md") if not it.startswith("# tune.py")]
     [commands] = code("guides/export.md", "sh")
     for line in commands.splitlines():  # The last two recipes load these exports.
-        export = f"assert not tierkeep._export._tasks.export({shlex.split(line)[1:]})\n"
-        recipes.insert(-2, f"import tierkeep._export._tasks\n{export}")
+        export = f"assert not tierkeep._cli.export._tasks.export({shlex.split(line)[1:]})\n"
+        recipes.insert(-2, f"import tierkeep._cli.export._tasks\n{export}")
     run(MODEL + OLD_CHECKPOINTS + "".join(recipes) + NOTHING_WAS_LOST, tmp_path)
 
 

@@ -14,8 +14,8 @@ from safetensors.torch import load_file
 from torch import nn
 
 import tierkeep
-from tierkeep._export._models import Models
-from tierkeep._torch import _trained
+from tierkeep._state.models._models import Models
+from tierkeep._state.torch import _trained
 from tierkeep.torch import training_state
 
 pytestmark = pytest.mark.slow

@@ -26,7 +26,7 @@ from transformers import AutoModelForCausalLM
 from versions import needs
 
 import tierkeep
-from tierkeep._export import _libraries
+from tierkeep._state.models import _libraries
 
 pytestmark = pytest.mark.slow
 

@@ -17,9 +17,9 @@ from exports import assert_equal, export_here, exported, save
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 import tierkeep
-from tierkeep import _torchtitan
-from tierkeep._export import _native_torchtitan, _pickled
-from tierkeep._job.managers.run import RECORD
+from tierkeep._attached import torchtitan
+from tierkeep._attached.managers.run import RECORD
+from tierkeep._cli.export import _native_torchtitan, _pickled
 from tierkeep._state import _markers
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:torch.distributed is")]
@@ -48,7 +48,7 @@ class MakesFolder:
 
 def save_attached(run, entries):
     record = {"folder": "checkpoint", "is_native": False, "needs_native": False}
-    save(run, {**_torchtitan._state(entries, ()), RECORD: record})
+    save(run, {**torchtitan._state(entries, ()), RECORD: record})
 
 
 def content(folder):

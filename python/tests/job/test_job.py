@@ -9,8 +9,8 @@ import processes
 import pytest
 
 import tierkeep
-from tierkeep._checkpointer import driver
 from tierkeep._job import decisions, job
+from tierkeep._job.checkpointer import driver
 from tierkeep._job.decisions import Origin
 
 

@@ -51,7 +51,7 @@ def report(weight):
 #: An adapter for a trainer that tierkeep does not know, as ARCHITECTURE.md describes it.
 _OWN_ADAPTER = """
 import numpy, tierkeep
-from tierkeep._checkpointer import driver
+from tierkeep._job.checkpointer import driver
 from tierkeep._job.decisions import Action
 from tierkeep._job.job import Job
 

@@ -11,7 +11,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
 import tierkeep.torch
-from tierkeep._nodes import reading
+from tierkeep._cluster.nodes import reading
 from tierkeep.torch import _runs
 
 rank = int(os.environ["RANK"])

@@ -9,7 +9,7 @@ import numpy as np
 import torch.distributed as dist
 
 import tierkeep
-from tierkeep._run import _status
+from tierkeep._base import _status
 
 rank = int(os.environ["RANK"])
 state = {"w": np.zeros(int(os.environ.get("NUMBERS", 1000)))}

@@ -11,8 +11,8 @@ import torch
 from torch.utils.data import DataLoader
 
 import tierkeep
-from tierkeep._loop import batches as module
-from tierkeep._loop.batches import Batches
+from tierkeep._job.loop import batches as module
+from tierkeep._job.loop.batches import Batches
 
 #: So many numbers make an array that counts as large.
 LARGE = 1 << 18

@@ -35,9 +35,9 @@ def test_node_that_does_not_see_a_shared_run_is_refused(lab):
 
     # A plan that says otherwise does not make the nodes skip the key.
     job = Job([a, other])
-    plan = "sys.modules['tierkeep._nodes.plan']"
+    plan = "sys.modules['tierkeep._cluster.nodes.plan']"
     job.each(f"setattr({plan}, 'choose', lambda *_: {plan}.Plan('own_agents'))")
-    mesh = "sys.modules['tierkeep._nodes.mesh'].Mesh"
+    mesh = "sys.modules['tierkeep._cluster.nodes.mesh'].Mesh"
     without_key = "lambda mesh: mesh._round(lambda: {'id': None}) and None"
     job.each(f"rank and setattr({mesh}, '_agree_on_key', {without_key})")
     job.refuses(["a process without access", "got no keys"], run)

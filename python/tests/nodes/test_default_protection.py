@@ -181,7 +181,7 @@ def test_ranks_that_restore_in_turns_go_on_without_agents(lab):
 @pytest.mark.parametrize("stranger", [1, 0], ids=["asks for the keys", "hands out keys"])
 def test_process_that_cannot_read_the_folder_key_takes_no_part(lab, stranger):
     job = Job(lab.nodes[:2])
-    mesh = "sys.modules['tierkeep._nodes.mesh'].Mesh"
+    mesh = "sys.modules['tierkeep._cluster.nodes.mesh'].Mesh"
     without_key = "lambda mesh: mesh._round(lambda: {'id': None}, lambda _: None) and None"
     job.each(f"rank == {stranger} and setattr({mesh}, '_agree_on_key', {without_key})")
     job.each(f"rank == {stranger} and setattr({mesh}, '_check_proof', lambda *_: None)")

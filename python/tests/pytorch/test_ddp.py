@@ -12,7 +12,7 @@ from ddp_job import TRAITS, copies
 from processes import ended, start
 from seeds import SEED
 
-from tierkeep._torch._checksums import checksums
+from tierkeep._state.torch._checksums import checksums
 
 HEAD = """
 import contextlib, os, pathlib, sys, torch, torch.distributed as dist, tierkeep
@@ -120,7 +120,7 @@ def test_loop_stores_one_copy_after_rank_0_has_evaluated_alone(run):
 @pytest.mark.slow
 def test_no_rank_waits_for_one_that_has_stopped_comparing(run):
     script = """
-        import tierkeep._ranks.group as waits
+        import tierkeep._cluster.ranks.group as waits
         until = waits.until
 
         def never_in_vain(is_so, seconds, pause):

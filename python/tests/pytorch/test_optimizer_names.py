@@ -13,7 +13,7 @@ from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 import tierkeep
-from tierkeep._torch._named_optimizer import NamedOptimizer
+from tierkeep._state.torch._named_optimizer import NamedOptimizer
 from tierkeep.torch import training_state
 
 

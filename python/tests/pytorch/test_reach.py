@@ -17,8 +17,8 @@ from torch import nn
 from torch.nn.utils import prune
 
 import tierkeep
-from tierkeep._torch._reach import Reach
-from tierkeep._torch._trainable import Trainable
+from tierkeep._state.torch._reach import Reach
+from tierkeep._state.torch._trainable import Trainable
 from tierkeep.torch import training_state
 
 STEPS = 8

@@ -9,8 +9,8 @@ from hosts.rank_job import job
 from torch import nn
 
 import tierkeep
-from tierkeep._torch import _shard_sums, _trained
-from tierkeep._torch._base_hash import Method, identify
+from tierkeep._state.torch import _shard_sums, _trained
+from tierkeep._state.torch._base_hash import Method, identify
 from tierkeep.torch import training_state
 
 

@@ -19,7 +19,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Shard
 
 import tierkeep
-from tierkeep._rehearse import digest
+from tierkeep._cli.rehearse import digest
 from tierkeep._state import _non_finite, _sharded
 from tierkeep.torch import StorageReader, StorageWriter, _runs, training_state
 

@@ -13,7 +13,7 @@ from test_restore import restore, save
 from torch import nn
 
 import tierkeep
-from tierkeep._torch import _wrappers
+from tierkeep._state.torch import _wrappers
 
 
 def layers() -> nn.Module:

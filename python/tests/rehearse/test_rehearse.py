@@ -20,7 +20,7 @@ from rehearsals import JAX, NOISY, NUMPY, TORCH, changed, files, python, rehears
 from repository import ROOT
 
 import tierkeep
-from tierkeep._rehearse import source
+from tierkeep._cli.rehearse import source
 
 EXAMPLES = ROOT / "examples"
 TORCHRUN = ["--", Path(sys.executable).with_name("torchrun"), "--standalone", "--nproc-per-node=2"]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from rehearsals import NUMPY, files, python, rehearse
 
-from tierkeep._rehearse.startup import _tierkeep_files
+from tierkeep._cli.rehearse.startup import _tierkeep_files
 
 #: Makes a few random changes in each folder, and prints the files that it then expects.
 CHANGES = """

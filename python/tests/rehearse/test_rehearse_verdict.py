@@ -9,10 +9,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tierkeep._rehearse import digest, hooks, source
-from tierkeep._rehearse.scratch import Plan
-from tierkeep._rehearse.start import Start
-from tierkeep._rehearse.verdict import Comparison, Verdict
+from tierkeep._cli.rehearse import digest, hooks, source
+from tierkeep._cli.rehearse.scratch import Plan
+from tierkeep._cli.rehearse.start import Start
+from tierkeep._cli.rehearse.verdict import Comparison, Verdict
 
 GENERATOR = "random number generator"
 

@@ -15,17 +15,17 @@ from same import fingerprint
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import tierkeep
-from tierkeep import _torchtitan
-from tierkeep._loop import old_record
-from tierkeep._settings._checks import names
+from tierkeep._attached import torchtitan
+from tierkeep._base.settings._checks import names
+from tierkeep._job.loop import old_record
 
 UNLISTED = fractions.Fraction(1, 3)
 REFUSAL = '"fractions:Fraction" to allow_pickle'
 
 
 def through_torchtitan(values, allowed=()):
-    loaded = _torchtitan._decoded(_torchtitan._encoded(values, allowed, is_entry=True), allowed)
-    _torchtitan._check_nested_pickles(loaded, allowed)
+    loaded = torchtitan._decoded(torchtitan._encoded(values, allowed, is_entry=True), allowed)
+    torchtitan._check_nested_pickles(loaded, allowed)
     return loaded
 
 

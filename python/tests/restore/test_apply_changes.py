@@ -13,8 +13,8 @@ import torch
 from torch.optim import lr_scheduler as lrs
 
 import tierkeep
-from tierkeep._advice import WayIn
-from tierkeep._checkpointer import driver
+from tierkeep._base._advice import WayIn
+from tierkeep._job.checkpointer import driver
 from tierkeep._state import _script
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")

@@ -121,7 +121,9 @@ def test_script_with_stages_restarts_but_a_shorter_experiment_fails(run):
 
 def test_settings_that_follow_the_hardware(run, monkeypatch, caplog):
     def train(devices: int, total: int, **how: Any) -> Any:
-        monkeypatch.setattr("tierkeep._torch._tuning.Tuning.device", lambda _: f"{devices} GPUs")
+        monkeypatch.setattr(
+            "tierkeep._state.torch._tuning.Tuning.device", lambda _: f"{devices} GPUs"
+        )
         state = sgd(1.0 * devices)
         state["scheduler"] = lrs.OneCycleLR(state["optimizer"], 1.0 * devices, 16 // devices)
         with tierkeep.Checkpointer(run) as ckpt:

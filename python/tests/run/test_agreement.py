@@ -9,8 +9,8 @@ import pytest
 import torch.distributed as dist
 from seeds import SEED
 
-from tierkeep._ranks import entries
-from tierkeep._ranks.store import _TorchStore
+from tierkeep._cluster.ranks import entries
+from tierkeep._cluster.ranks.store import _TorchStore
 from tierkeep._run import _agreement
 
 

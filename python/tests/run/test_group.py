@@ -12,8 +12,8 @@ from processes import ended, start
 from seeds import SEED
 
 import tierkeep
-from tierkeep._ranks.group import Group
-from tierkeep._ranks.store import _ForeignStore, _TorchStore
+from tierkeep._cluster.ranks.group import Group
+from tierkeep._cluster.ranks.store import _ForeignStore, _TorchStore
 
 #: Only a test that fails waits this long.
 SECONDS = 60
@@ -120,8 +120,8 @@ def test_error_names_the_rank_that_has_not_come(store):
 def test_ranks_agree_in_the_store_of_jax():
     script = """
         import os, jax
-        from tierkeep._ranks.entries import SharedEntries
-        from tierkeep._ranks.group import Group
+        from tierkeep._cluster.ranks.entries import SharedEntries
+        from tierkeep._cluster.ranks.group import Group
         rank = int(os.environ["RANK"])
         jax.distributed.initialize(
             f"127.0.0.1:{os.environ['MASTER_PORT']}", 2, rank, cluster_detection_method="deactivate"

@@ -11,7 +11,7 @@ from polling import until, until_idle
 from processes import ended, python
 
 import tierkeep
-from tierkeep._checkpointer import driver
+from tierkeep._job.checkpointer import driver
 
 STATE = {"w": np.zeros(4)}
 
@@ -77,7 +77,7 @@ with tierkeep.Checkpointer(f"file://{folder}/bucket/run", **how) as ckpt:
     until_idle(ckpt)
     library.stall(thread.encode(), text.encode())
     if thread == "tierkeep-prepare":
-        tierkeep._checkpointer.driver(ckpt).prepare({"w": np.zeros(1 << 20)})
+        tierkeep._job.checkpointer.driver(ckpt).prepare({"w": np.zeros(1 << 20)})
     else:
         ckpt.save(2, state)
     until(library.has_stalled, pause=0.002)

@@ -20,7 +20,7 @@ from lab_jobs import needs_lab
 from polling import until, until_idle
 
 import tierkeep
-from tierkeep._checkpointer import driver
+from tierkeep._job.checkpointer import driver
 
 
 @pytest.fixture
@@ -144,7 +144,7 @@ RANK = """
 import os, pathlib, shutil, sys
 import numpy
 import tierkeep
-from tierkeep._checkpointer import driver
+from tierkeep._job.checkpointer import driver
 
 run, agent, rank, world = sys.argv[1:]
 ckpt = tierkeep.Checkpointer(run, agent=agent, rank=int(rank), world_size=int(world), slots=1)

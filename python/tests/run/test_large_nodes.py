@@ -16,7 +16,7 @@ from agents import COMMAND
 
 import tierkeep
 from tierkeep._run import _session
-from tierkeep._settings import _numa
+from tierkeep._state.device import _numa
 
 
 @pytest.mark.slow

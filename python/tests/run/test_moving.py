@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import tierkeep
-from tierkeep._nodes import last_nodes
+from tierkeep._cluster.nodes import last_nodes
 
 
 @pytest.fixture(params=["folder", "bucket"])

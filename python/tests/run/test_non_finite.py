@@ -14,7 +14,7 @@ import processes
 import pytest
 
 import tierkeep
-from tierkeep._checkpointer import driver
+from tierkeep._job.checkpointer import driver
 
 
 class DivergedError(Exception):

@@ -12,7 +12,7 @@ from processes import ended, python
 from seeds import SEED
 
 import tierkeep
-from tierkeep._run import _changes
+from tierkeep._base import _changes
 
 
 def snapshot(*owners):

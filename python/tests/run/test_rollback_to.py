@@ -12,7 +12,7 @@ import pytest
 import torch
 
 import tierkeep
-from tierkeep._checkpointer import driver
+from tierkeep._job.checkpointer import driver
 
 
 def job(run: object, total: int, to: Any = None, lr: float = 1.0, **options: Any) -> Any:

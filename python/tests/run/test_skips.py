@@ -14,8 +14,8 @@ from outages import skipping
 from polling import until
 
 import tierkeep
-from tierkeep._ranks import entries
-from tierkeep._ranks.store import _TorchStore
+from tierkeep._cluster.ranks import entries
+from tierkeep._cluster.ranks.store import _TorchStore
 from tierkeep._run import _skips
 
 STATE = {"w": torch.ones(4)}

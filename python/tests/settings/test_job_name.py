@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import tierkeep
-from tierkeep._settings._job_name import derived
+from tierkeep._base.settings._job_name import derived
 
 POD = "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n"
 

@@ -7,7 +7,7 @@ import os
 import pytest
 
 import tierkeep
-from tierkeep._ranks import identity
+from tierkeep._cluster.ranks import identity
 
 # torch/distributed/elastic/agent/server/local_elastic_agent.py, `_start_workers`.
 TORCHRUN = {

@@ -5,8 +5,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tierkeep._nodes import domains
-from tierkeep._nodes.protection import NodeMemory, Protection, choose
+from tierkeep._cluster.nodes import domains
+from tierkeep._cluster.nodes.protection import NodeMemory, Protection, choose
 from tierkeep._run import _supervisor
 from tierkeep._run._cost import DefaultCost
 from tierkeep._state._size import bytes_at_least

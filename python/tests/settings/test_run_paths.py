@@ -15,9 +15,9 @@ import pytest
 import torch
 
 import tierkeep
-from tierkeep._settings import _address, _checks
+from tierkeep._base.settings import _address, _checks
 
-COMMAND = "import sys; from tierkeep._command import main; sys.exit(main())"
+COMMAND = "import sys; from tierkeep._cli.command import main; sys.exit(main())"
 
 
 def state() -> dict[str, Any]:

@@ -9,7 +9,7 @@ from agents import COMMAND
 from repository import ROOT, makefiles
 
 import tierkeep
-from tierkeep._settings._retention import keeping
+from tierkeep._base.settings._retention import keeping
 
 PREFIX = "TIERKEEP_"
 

@@ -13,7 +13,7 @@ from same import fingerprint
 from torch import nn
 
 import tierkeep
-from tierkeep._settings._replicas import rules
+from tierkeep._base.settings._replicas import rules
 
 SAVERS = [0, 1, 2]
 

@@ -31,7 +31,7 @@ from shared_memory import RAM_PARENT
 from transformers.models.auto import modeling_auto as auto
 
 import tierkeep
-from tierkeep import _command
+from tierkeep._cli import command
 
 EQUAL, REFUSED, WRONG, CRASHED = "equal", "refused", "silently wrong", "crashed"
 NOT_BUILT, NO_REFERENCE = "no tiny model", "not reloaded by transformers"
@@ -134,7 +134,7 @@ def names_on_disk(folder: Path) -> set[str]:
 
 def export(run: Path, to: Path) -> None:
     sys.argv = ["tierkeep", "export", str(run), "--to", f"{to}/"]
-    if code := _command.main():
+    if code := command.main():
         raise tierkeep.InvalidError(f"export ended with code {code}")
 
 

@@ -8,7 +8,7 @@ import transformers
 from agents import COMMAND
 
 import tierkeep
-from tierkeep._export import _tasks
+from tierkeep._cli.export import _tasks
 
 TOKENS = torch.tensor([[1, 2, 3]])
 SMALL = {

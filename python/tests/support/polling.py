@@ -51,7 +51,7 @@ def until_idle(*ranks: Checkpointer, within: float = _LIMIT) -> None:
         InvalidError: a rank has an agent.
     """
     # Some labs use `until` without tierkeep, or with an old release.
-    from tierkeep._checkpointer import driver
+    from tierkeep._job.checkpointer import driver
 
     for ckpt in ranks:
         driver(ckpt).wait_until_idle(within)

@@ -6,7 +6,7 @@ from importlib.metadata import version
 
 import pytest
 
-from tierkeep._settings._versions import release
+from tierkeep._base.settings._versions import release
 
 
 def has(package: str, since: str) -> bool:

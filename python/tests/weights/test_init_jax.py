@@ -15,7 +15,7 @@ from safetensors.numpy import save_file
 from test_init import begin, save
 
 import tierkeep
-from tierkeep._jax import are_equal
+from tierkeep._state._jax import are_equal
 
 pytestmark = pytest.mark.slow
 

@@ -17,10 +17,10 @@ import logging
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._base.settings._checks import setting
+from tierkeep._base.settings._retention import Default
 from tierkeep._job import carried_files
-from tierkeep._settings._checks import setting
-from tierkeep._settings._retention import Default
+from tierkeep._job.checkpointer import Checkpointer, driver
 from tierkeep._state._markers import BEST_FILES
 from tierkeep.errors import TierkeepError
 

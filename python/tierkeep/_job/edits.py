@@ -11,8 +11,7 @@ import logging
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from tierkeep import _advice
-from tierkeep._run import _status
+from tierkeep._base import _advice, _status
 from tierkeep._run._driver import Driver
 from tierkeep.errors import MismatchError
 

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
-from tierkeep._advice import WayIn
+from tierkeep._base._advice import WayIn
 from tierkeep._job import edits
 from tierkeep._run._driver import Driver
 from tierkeep._state._script import Inputs, Record

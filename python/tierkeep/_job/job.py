@@ -32,10 +32,10 @@ import threading
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NoReturn, Protocol
 
+from tierkeep._cluster.ranks import group
 from tierkeep._job import decisions, unfinished
 from tierkeep._job.decisions import Action, Origin
 from tierkeep._job.native import NativeRecord, NativeSteps, RollbackPoint, Start
-from tierkeep._ranks import group
 from tierkeep._run import _stop
 from tierkeep._run._driver import Driver
 from tierkeep._run._rollback import Rollback

@@ -21,9 +21,10 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from tierkeep._run import _status, _stop, _supervisor
-from tierkeep._settings._address import run_key
-from tierkeep._settings._checks import setting
+from tierkeep._base import _status
+from tierkeep._base.settings._address import run_key
+from tierkeep._base.settings._checks import setting
+from tierkeep._run import _stop, _supervisor
 from tierkeep.errors import InvalidError
 
 #: With one of these settings, the user has chosen a schedule.

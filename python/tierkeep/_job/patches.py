@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from tierkeep._run._changes import Changes
+from tierkeep._base._changes import Changes
 
 
 @contextlib.contextmanager

@@ -14,8 +14,8 @@ import logging
 import weakref
 from collections.abc import Iterable
 
-from tierkeep._checkpointer import Checkpointer
-from tierkeep._facts import StepInfo
+from tierkeep._base._facts import StepInfo
+from tierkeep._job.checkpointer import Checkpointer
 from tierkeep._tierkeep import Save
 
 logger = logging.getLogger("tierkeep")

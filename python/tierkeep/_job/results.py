@@ -13,9 +13,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._base.settings import _address
 from tierkeep._job import launcher
-from tierkeep._settings import _address
+from tierkeep._job.checkpointer import Checkpointer, driver
 
 
 class Output(NamedTuple):

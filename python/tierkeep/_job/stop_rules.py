@@ -17,7 +17,7 @@ import logging
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from tierkeep._run import _status
+from tierkeep._base import _status
 
 logger = logging.getLogger("tierkeep")
 

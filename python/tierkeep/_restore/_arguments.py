@@ -11,16 +11,15 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep import _jax
 from tierkeep._restore import _nested, _sharded_subclasses
 from tierkeep._restore._builder import Make, key_of
 from tierkeep._restore._context import Context
 from tierkeep._restore._copy_plan import facts_of
 from tierkeep._restore._loads import Load, Stage
-from tierkeep._state import _encoded, _markers, _omegaconf, _tree
+from tierkeep._state import _encoded, _jax, _markers, _omegaconf, _tree
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._types import MISSING
-from tierkeep._torch import _tensors
+from tierkeep._state.torch import _tensors
 
 
 def planned(context: Context, saved: Any, like: Any, keys: Keys, *, in_place: bool = False) -> Make:

@@ -10,7 +10,7 @@ import functools
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from tierkeep._torch import _tensors
+from tierkeep._state.torch import _tensors
 
 
 class Backup:

@@ -13,13 +13,12 @@ import types
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from tierkeep import _jax
-from tierkeep._notes import add_note
+from tierkeep._base._notes import add_note
 from tierkeep._restore import _merge
-from tierkeep._state import _encoded, _gaps, _markers, _pickles, _tree, _types
+from tierkeep._state import _encoded, _gaps, _jax, _markers, _pickles, _tree, _types
 from tierkeep._state._paths import Exclude, Keys, place
 from tierkeep._state._types import MISSING
-from tierkeep._torch import _tensors
+from tierkeep._state.torch import _tensors
 from tierkeep.errors import InvalidError, TierkeepError, UnavailableError
 
 Make = Callable[[], Any]

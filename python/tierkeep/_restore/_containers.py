@@ -11,22 +11,18 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from tierkeep import _jax
 from tierkeep._restore import _arguments, _merge, _replaced, _sharded_subclasses, _stages
 from tierkeep._restore._builder import Make, own
 from tierkeep._restore._context import Context
 from tierkeep._restore._copy_plan import facts_of
 from tierkeep._restore._objects import Objects
 from tierkeep._restore._pickled import Pickled
-from tierkeep._state import _encoded, _gaps, _markers, _nnx, _omegaconf, _tree, _types
+from tierkeep._state import _encoded, _gaps, _jax, _markers, _nnx, _omegaconf, _tree, _types
 from tierkeep._state._left_out import is_copy
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._tree import is_object, is_tensor
 from tierkeep._state._types import MISSING
-from tierkeep._torch import (
-    _tensors,
-    _wrappers,
-)
+from tierkeep._state.torch import _tensors, _wrappers
 from tierkeep.errors import MismatchError
 
 _GENERATORS = ("random:", "numpy.random.", "torch._C:")

@@ -14,7 +14,7 @@ from tierkeep._restore._differences import Differences
 from tierkeep._restore._loads import Loads
 from tierkeep._restore._saved_shards import SavedShards
 from tierkeep._state._paths import Exclude, Include, Keys
-from tierkeep._torch._data_position import WorldSizes
+from tierkeep._state.torch._data_position import WorldSizes
 
 
 class Job(NamedTuple):

@@ -11,15 +11,15 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from tierkeep import _advice, _jax
+from tierkeep._base import _advice
 from tierkeep._restore import _upload
 from tierkeep._restore._builder import Builder, Key, Make, Part, empty, key_of
 from tierkeep._restore._differences import Differences
 from tierkeep._restore._loads import Loads
-from tierkeep._state import _markers, _sharded, _subclasses, _types
+from tierkeep._state import _jax, _markers, _sharded, _subclasses, _types
 from tierkeep._state._paths import Exclude, Keys, place
+from tierkeep._state.torch import _tensors
 from tierkeep._tierkeep import Found, are_disjoint, describe, plain_span
-from tierkeep._torch import _tensors
 from tierkeep.errors import InvalidError, MismatchError
 
 

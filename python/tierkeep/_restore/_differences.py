@@ -6,7 +6,7 @@ import logging
 from collections.abc import Sequence
 from typing import Literal
 
-from tierkeep import _advice
+from tierkeep._base import _advice
 from tierkeep._state._paths import Keys, place
 from tierkeep.errors import MismatchError
 

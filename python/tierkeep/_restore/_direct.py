@@ -18,10 +18,10 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
-from tierkeep._device import _copy_check, _pinning
-from tierkeep._device._cuda import Stager
 from tierkeep._restore._upload import Row
-from tierkeep._state import _types
+from tierkeep._state import _copy_check, _types
+from tierkeep._state.device import _pinning
+from tierkeep._state.device._cuda import Stager
 
 if TYPE_CHECKING:
     from tierkeep._tierkeep import Found, Handle, ResumedSlot

@@ -22,14 +22,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, cast
 
-from tierkeep import _advice
-from tierkeep._notes import add_note
+from tierkeep._base import _advice
+from tierkeep._base._notes import add_note
 from tierkeep._restore._backup import Backup
-from tierkeep._rng import Rng
 from tierkeep._state import _encoded, _tree
-from tierkeep._torch import _data_position
-from tierkeep._torch._copies import copied, counters, is_tensor_or_array
-from tierkeep._torch._named_optimizer import NamedOptimizer
+from tierkeep._state._rng import Rng
+from tierkeep._state.torch import _data_position
+from tierkeep._state.torch._copies import copied, counters, is_tensor_or_array
+from tierkeep._state.torch._named_optimizer import NamedOptimizer
 from tierkeep.errors import InvalidError, MismatchError, TierkeepError
 
 logger = logging.getLogger("tierkeep")

@@ -13,8 +13,8 @@ from typing import Any
 from tierkeep._restore import _rename
 from tierkeep._state import _markers
 from tierkeep._state._gaps import is_gap
+from tierkeep._state.torch import _optimizers
 from tierkeep._tierkeep import Found
-from tierkeep._torch import _optimizers
 
 #: Maps the names of tensors to (dtype as in safetensors, shape).
 Table = Mapping[str, tuple[str, tuple[int, ...]]]

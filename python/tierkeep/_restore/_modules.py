@@ -24,7 +24,7 @@ from tierkeep._state._paths import Keys, place
 from tierkeep._state._sharded import Pieces
 from tierkeep._state._tree import is_tensor
 from tierkeep._state._types import MISSING
-from tierkeep._torch import _masks, _modules, _tensors, _wrappers
+from tierkeep._state.torch import _masks, _modules, _tensors, _wrappers
 from tierkeep.errors import MismatchError
 
 _NO_LOADER = (

@@ -17,7 +17,7 @@ from typing import Any
 
 from tierkeep._restore._loads import Loads, is_same, state_of
 from tierkeep._state import _tree, _types
-from tierkeep._torch._copies import copied, counters
+from tierkeep._state.torch._copies import copied, counters
 from tierkeep.errors import InvalidError
 
 _wrapping = threading.RLock()

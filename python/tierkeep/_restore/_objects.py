@@ -13,25 +13,19 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
-from tierkeep import _advice
+from tierkeep._base import _advice
 from tierkeep._restore import _arguments, _reached
 from tierkeep._restore._context import Context
 from tierkeep._restore._differences import some
 from tierkeep._restore._loads import Load, Stage
 from tierkeep._restore._modules import ModulePlan
 from tierkeep._restore._optimizers import Optimizers
-from tierkeep._rng import Rng, for_other_rank
 from tierkeep._state import _encoded, _markers, _types
 from tierkeep._state._paths import Keys, place
-from tierkeep._torch import (
-    _data_position,
-    _rates,
-    _shard_sums,
-    _stateful,
-    _tensors,
-)
-from tierkeep._torch._modules import module_state
-from tierkeep._torch._trained import Base, Trained
+from tierkeep._state._rng import Rng, for_other_rank
+from tierkeep._state.torch import _data_position, _rates, _shard_sums, _stateful, _tensors
+from tierkeep._state.torch._modules import module_state
+from tierkeep._state.torch._trained import Base, Trained
 
 #: So many items show what a container holds. A loader may hold millions of rows.
 _ITEMS_MAX = 1000

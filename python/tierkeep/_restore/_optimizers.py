@@ -13,7 +13,7 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep import _advice
+from tierkeep._base import _advice
 from tierkeep._restore import _arguments, _reached, _sharded_subclasses
 from tierkeep._restore._context import Context
 from tierkeep._restore._loads import Load, Stage
@@ -21,17 +21,9 @@ from tierkeep._restore._saved_shards import CannotReshardError
 from tierkeep._state import _markers, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._types import MISSING
-from tierkeep._torch import (
-    _fsdp1,
-    _masks,
-    _optimizers,
-    _rates,
-    _reach,
-    _stateful,
-    _tensors,
-)
-from tierkeep._torch._first_moments import FirstMoments
-from tierkeep._torch._named_optimizer import NamedOptimizer, with_live_names
+from tierkeep._state.torch import _fsdp1, _masks, _optimizers, _rates, _reach, _stateful, _tensors
+from tierkeep._state.torch._first_moments import FirstMoments
+from tierkeep._state.torch._named_optimizer import NamedOptimizer, with_live_names
 from tierkeep.errors import InvalidError
 
 

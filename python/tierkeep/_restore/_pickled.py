@@ -25,13 +25,13 @@ import types
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from tierkeep._notes import add_note
+from tierkeep._base._notes import add_note
 from tierkeep._restore import _replaced
 from tierkeep._restore._builder import collector_paused
 from tierkeep._restore._context import Context
 from tierkeep._state import _encoded, _tree, _types, _variables
 from tierkeep._state._paths import Keys, place
-from tierkeep._torch import _rates, _tensors
+from tierkeep._state.torch import _rates, _tensors
 
 _PROTOCOL = 4
 _CODE = (type, types.ModuleType, types.FunctionType)

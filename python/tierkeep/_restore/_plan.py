@@ -14,7 +14,6 @@ import functools
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from tierkeep import _jax
 from tierkeep._restore import _merge, _rename, _resize, _training_state
 from tierkeep._restore._builder import Builder, Make, Source, collector_paused
 from tierkeep._restore._containers import Containers
@@ -25,14 +24,12 @@ from tierkeep._restore._loads import Loads
 from tierkeep._restore._objects import Objects
 from tierkeep._restore._saved_shards import SavedShards
 from tierkeep._restore._trainable import Repeats
-from tierkeep._rng import Rng, imported_states
-from tierkeep._state import _markers, _nnx, _script, _tree
+from tierkeep._state import _jax, _markers, _nnx, _script, _tree
 from tierkeep._state._paths import Exclude, Include, Keys, place
+from tierkeep._state._rng import Rng, imported_states
+from tierkeep._state.torch import _fsdp1
+from tierkeep._state.torch._data_position import WorldSizes
 from tierkeep._tierkeep import Found, split_path
-from tierkeep._torch import (
-    _fsdp1,
-)
-from tierkeep._torch._data_position import WorldSizes
 
 
 class RestoreOptions(NamedTuple):

@@ -1,4 +1,4 @@
-"""Plans the restore of the parts that `_torch/_reach.py` has saved beside an optimizer's state.
+"""Plans the restore of what `_state/torch/_reach.py` has saved beside an optimizer's state.
 
 # Invariants
 
@@ -18,8 +18,8 @@ from tierkeep._restore._differences import some
 from tierkeep._restore._loads import Load, Stage
 from tierkeep._state import _markers
 from tierkeep._state._paths import Keys, place
-from tierkeep._torch import _masks, _optimizers, _reach
-from tierkeep._torch._reach import INNER, PARAMS, PRUNED
+from tierkeep._state.torch import _masks, _optimizers, _reach
+from tierkeep._state.torch._reach import INNER, PARAMS, PRUNED
 
 Parts = dict[str, dict[Any, Any]]
 

@@ -6,10 +6,9 @@ import contextlib
 import sys
 from typing import Any
 
-from tierkeep import _jax
 from tierkeep._restore._builder import Make
 from tierkeep._restore._context import Context
-from tierkeep._state import _markers, _variables
+from tierkeep._state import _jax, _markers, _variables
 from tierkeep._state._paths import Keys, place
 
 

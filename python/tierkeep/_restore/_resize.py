@@ -16,17 +16,17 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Any
 
-from tierkeep import _advice
+from tierkeep._base import _advice
 from tierkeep._restore import _merge, _stages
 from tierkeep._restore._builder import Key, empty, key_of
 from tierkeep._restore._context import Context, Job
 from tierkeep._restore._differences import some
-from tierkeep._rng import Rng
 from tierkeep._state import _encoded, _gaps, _markers, _script, _tree, _types
 from tierkeep._state._paths import Keys, place
+from tierkeep._state._rng import Rng
+from tierkeep._state.torch import _data_position, _optimizers, _rates, _tensors, _wrappers
+from tierkeep._state.torch._trained import Trained
 from tierkeep._tierkeep import Found, differing_tensors, split_path
-from tierkeep._torch import _data_position, _optimizers, _rates, _tensors, _wrappers
-from tierkeep._torch._trained import Trained
 from tierkeep.errors import TierkeepError
 
 # Tensors of other ranks are compared in batches of about this many bytes.

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from tierkeep import _advice
+from tierkeep._base import _advice
 from tierkeep._restore import _merge
 from tierkeep._restore._builder import Make
 from tierkeep._restore._context import Context
@@ -22,7 +22,7 @@ from tierkeep._restore._loads import is_same
 from tierkeep._restore._saved_shards import CannotReshardError
 from tierkeep._state import _encoded, _markers, _sharded, _subclasses, _types
 from tierkeep._state._paths import Keys, place
-from tierkeep._torch import _tensors
+from tierkeep._state.torch import _tensors
 from tierkeep.errors import InvalidError
 
 

@@ -10,8 +10,8 @@ from typing import Any
 
 from tierkeep._restore._merge import here
 from tierkeep._state import _markers
-from tierkeep._torch import _optimizers
-from tierkeep._torch._named_optimizer import NamedOptimizer
+from tierkeep._state.torch import _optimizers
+from tierkeep._state.torch._named_optimizer import NamedOptimizer
 
 
 def are_of_stages(live: Any) -> bool:

@@ -1,6 +1,6 @@
 """`Repeats`: repeats for a resumed job how training had changed which parameters train.
 
-`_torch/_trainable.py` records these changes.
+`_state/torch/_trainable.py` records these changes.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from tierkeep._restore import _rename
 from tierkeep._restore._differences import some
 from tierkeep._state import _markers, _tree
 from tierkeep._state._paths import Exclude, Keys, place
-from tierkeep._torch import _masks, _optimizers, _reach, _trainable
-from tierkeep._torch._reach import Param
-from tierkeep._torch._trainable import FLAGS, STATISTICS, Changes, Trainable
+from tierkeep._state.torch import _masks, _optimizers, _reach, _trainable
+from tierkeep._state.torch._reach import Param
+from tierkeep._state.torch._trainable import FLAGS, STATISTICS, Changes, Trainable
 
 
 class Repeats:

@@ -19,11 +19,11 @@ from typing import Any, NamedTuple, cast
 
 from tierkeep._restore._builder import without_tensors
 from tierkeep._restore._rename import Rename
-from tierkeep._rng import Rng
 from tierkeep._state import _markers, _old_json, _tree, _types
+from tierkeep._state._rng import Rng
 from tierkeep._state._script import Record
-from tierkeep._torch import _optimizers
-from tierkeep._torch._named_optimizer import NamedOptimizer
+from tierkeep._state.torch import _optimizers
+from tierkeep._state.torch._named_optimizer import NamedOptimizer
 
 RNG = "rng"
 _OPTIM = "optim"
@@ -94,7 +94,7 @@ def take_numbers(tree: _markers.Mapping) -> Any:
 
 
 def numbers_of_loop(record: Record | None) -> dict[str, Any] | None:
-    """The state of an `Rng` that `_loop/progress.py` has saved, or None."""
+    """The state of an `Rng` that `_job/loop/progress.py` has saved, or None."""
     stored = record.loop if record is not None else None
     if isinstance(stored, str):
         numbers = _old_json.decoded(json.loads(stored).get(RNG))

@@ -12,10 +12,9 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from tierkeep import _jax
-from tierkeep._device import _copy_check, _pinning
 from tierkeep._restore._builder import Key, Make, Part
-from tierkeep._state import _tree
+from tierkeep._state import _copy_check, _jax, _tree
+from tierkeep._state.device import _pinning
 
 logger = logging.getLogger("tierkeep")
 

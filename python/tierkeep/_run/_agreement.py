@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from tierkeep._ranks.entries import SharedEntries
+from tierkeep._cluster.ranks.entries import SharedEntries
 from tierkeep._run._session import Session
 from tierkeep._state._types import torch_if_imported
 

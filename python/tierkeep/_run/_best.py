@@ -11,8 +11,8 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from tierkeep._base.settings._checks import numbers
 from tierkeep._run._saves import Saves
-from tierkeep._settings._checks import numbers
 
 logger = logging.getLogger("tierkeep")
 

@@ -9,7 +9,7 @@ import collections
 import functools
 from typing import Any
 
-from tierkeep._ranks.group import RANKS_MAX, Group
+from tierkeep._cluster.ranks.group import RANKS_MAX, Group
 from tierkeep._run._session import Session
 from tierkeep._tierkeep import size_in_words
 from tierkeep.errors import InvalidError

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tierkeep._run import _status
+from tierkeep._base import _status
 
 _SHARE_MAX = 0.05
 #: A smaller loss is not worth a line, whatever its share is.

@@ -11,8 +11,8 @@ import weakref
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
-from tierkeep._advice import WayIn
-from tierkeep._facts import Restored
+from tierkeep._base._advice import WayIn
+from tierkeep._base._facts import Restored
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._request import Request
 from tierkeep._run import _abort

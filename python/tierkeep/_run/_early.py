@@ -10,12 +10,11 @@ import logging
 import weakref
 from typing import Any
 
-from tierkeep import _jax
 from tierkeep._run._session import Session
-from tierkeep._state import _tree, _types
+from tierkeep._state import _jax, _tree, _types
+from tierkeep._state.torch._hooks import add_hook, uncompiled
+from tierkeep._state.torch._optimizers import unnamed
 from tierkeep._tierkeep import memory_left
-from tierkeep._torch._hooks import add_hook, uncompiled
-from tierkeep._torch._optimizers import unnamed
 from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-from tierkeep._advice import Advisor
-from tierkeep._run import _status
+from tierkeep._base import _status
+from tierkeep._base._advice import Advisor
 from tierkeep._tierkeep import Events, flush_log
 
 logger = logging.getLogger("tierkeep")

@@ -16,12 +16,11 @@ import zlib
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep import _jax
-from tierkeep._rng import Rng
-from tierkeep._state import _encoded, _markers, _tree, _types
+from tierkeep._state import _encoded, _jax, _markers, _tree, _types
 from tierkeep._state._paths import Keys, place
-from tierkeep._torch import _tensors
-from tierkeep._torch._trained import Base, Trained
+from tierkeep._state._rng import Rng
+from tierkeep._state.torch import _tensors
+from tierkeep._state.torch._trained import Base, Trained
 
 #: About this many elements of a tensor or a list of numbers are read.
 _SAMPLES = 256

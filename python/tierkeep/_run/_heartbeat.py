@@ -18,7 +18,7 @@ import signal
 import threading
 from pathlib import Path
 
-from tierkeep._ranks.entries import SharedEntries
+from tierkeep._cluster.ranks.entries import SharedEntries
 from tierkeep._run import _supervisor
 from tierkeep._tierkeep import slices_waited
 

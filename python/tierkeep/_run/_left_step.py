@@ -20,7 +20,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from tierkeep._ranks.group import Group
+from tierkeep._cluster.ranks.group import Group
 from tierkeep._run import _stop
 from tierkeep._run._session import IDLE_SECONDS, Session
 

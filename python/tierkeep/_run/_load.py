@@ -8,12 +8,12 @@ import os
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from tierkeep._facts import StepInfo
+from tierkeep._base._facts import StepInfo
+from tierkeep._base.settings._address import anywhere
+from tierkeep._base.settings._checks import count, names
 from tierkeep._restore._builder import Builder, collector_paused
 from tierkeep._restore._saved_shards import SavedShards
 from tierkeep._run._beginning import warn_of_other_tools
-from tierkeep._settings._address import anywhere
-from tierkeep._settings._checks import count, names
 from tierkeep._state import _encoded, _markers
 from tierkeep._state._paths import Include, Keys
 from tierkeep._state._script import split_record

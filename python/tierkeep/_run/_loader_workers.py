@@ -23,8 +23,8 @@ from collections.abc import Callable, Iterable
 from multiprocessing.process import BaseProcess
 from typing import Any
 
-from tierkeep._run._changes import Changes, Undo
-from tierkeep._settings._versions import expect_names
+from tierkeep._base._changes import Changes, Undo
+from tierkeep._base.settings._versions import expect_names
 from tierkeep._tierkeep import ignore_signal_unless_from
 
 #: By library, the module with the function that its workers run.

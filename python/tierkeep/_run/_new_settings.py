@@ -18,13 +18,12 @@ import os
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
-from tierkeep import _advice
+from tierkeep._base import _advice, _status
+from tierkeep._base.settings._checks import flag, switch
 from tierkeep._restore._differences import some
-from tierkeep._run import _status
-from tierkeep._settings._checks import flag, switch
 from tierkeep._state._script import RANKS, Script, Values, describe_undone, warn_of_undone
 from tierkeep._state._types import MISSING
-from tierkeep._torch._tuning import FIRST_RATE, Starts, Tuning
+from tierkeep._state.torch._tuning import FIRST_RATE, Starts, Tuning
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")

@@ -7,7 +7,7 @@ import weakref
 from typing import Any
 
 from tierkeep._run._session import Session
-from tierkeep._torch._hooks import add_hook, uncompiled
+from tierkeep._state.torch._hooks import add_hook, uncompiled
 from tierkeep.errors import DeadlineError, InvalidError
 
 # No copy takes this long, so something hangs.

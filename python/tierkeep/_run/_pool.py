@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from tierkeep._run._changes import Changes, Undo
+from tierkeep._base._changes import Changes, Undo
 
 logger = logging.getLogger("tierkeep")
 

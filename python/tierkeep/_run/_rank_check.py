@@ -27,16 +27,16 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from tierkeep import _advice
-from tierkeep._nodes.place import read, replace
-from tierkeep._ranks.entries import SharedEntries
-from tierkeep._ranks.group import listed
-from tierkeep._ranks.store import until
-from tierkeep._rng import positions
+from tierkeep._base import _advice
+from tierkeep._base.settings._address import is_url
+from tierkeep._cluster.nodes.place import read, replace
+from tierkeep._cluster.ranks.entries import SharedEntries
+from tierkeep._cluster.ranks.group import listed
+from tierkeep._cluster.ranks.store import until
 from tierkeep._run._fingerprint import Fingerprint
 from tierkeep._run._session import Session
-from tierkeep._settings._address import is_url
 from tierkeep._state._paths import Exclude, Include, Keys, place
+from tierkeep._state._rng import positions
 from tierkeep._state._script import Script
 from tierkeep._tierkeep import Found
 

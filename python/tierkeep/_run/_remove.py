@@ -7,7 +7,7 @@ import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from tierkeep._settings._address import anywhere
+from tierkeep._base.settings._address import anywhere
 from tierkeep._tierkeep import remove_run
 from tierkeep.errors import InvalidError
 

@@ -23,14 +23,16 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
-from tierkeep._facts import Restored
-from tierkeep._notes import add_note
+from tierkeep._base import _status
+from tierkeep._base._facts import Restored
+from tierkeep._base._notes import add_note
+from tierkeep._base.settings._checks import count
 from tierkeep._restore import _direct
 from tierkeep._restore._plan import RestoreOptions, planned
 from tierkeep._restore._request import Request
 from tierkeep._restore._trainable import Repeats
 from tierkeep._restore._upload import Row
-from tierkeep._run import _abort, _early, _rollback, _status
+from tierkeep._run import _abort, _early, _rollback
 from tierkeep._run._after_stop import AfterStop, stopped_at
 from tierkeep._run._beginning import begins_new, warn_of_newer, warn_of_other_tools
 from tierkeep._run._new_settings import NewSettings
@@ -39,14 +41,13 @@ from tierkeep._run._rank_check import RankCheck
 from tierkeep._run._saves import Saves
 from tierkeep._run._session import Session
 from tierkeep._run._sources import Sources, is_newest_of_job
-from tierkeep._settings._checks import count
 from tierkeep._state import _tree
 from tierkeep._state._left_out import LeftOut
 from tierkeep._state._missing import MissingState
 from tierkeep._state._paths import Exclude, Include
 from tierkeep._state._script import Script, Values, split_record
+from tierkeep._state.torch import _fsdp1, _late_ddp, _loader_start
 from tierkeep._tierkeep import Found
-from tierkeep._torch import _fsdp1, _late_ddp, _loader_start
 from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")

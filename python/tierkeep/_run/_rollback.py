@@ -18,8 +18,7 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from tierkeep import _advice
-from tierkeep._run import _status
+from tierkeep._base import _advice, _status
 from tierkeep._run._session import Session
 from tierkeep._state._script import split_record
 from tierkeep._tierkeep import Found

@@ -11,7 +11,18 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from tierkeep import _advice, _jax
+from tierkeep._base import _advice
+from tierkeep._base.settings import _auto
+from tierkeep._base.settings._checks import (
+    at_least_one,
+    integer,
+    minutes_of,
+    numbers,
+    one_of,
+    setting,
+    switch,
+    words,
+)
 from tierkeep._run import _abort, _stop
 from tierkeep._run._after_stop import is_mark, left_tags, stop_tag
 from tierkeep._run._agreement import Agreement
@@ -32,17 +43,7 @@ from tierkeep._run._second_save import Change, SecondSaves
 from tierkeep._run._session import IDLE_SECONDS, Session
 from tierkeep._run._skips import Skips
 from tierkeep._run._update_wait import UpdateWait
-from tierkeep._settings import _auto
-from tierkeep._settings._checks import (
-    at_least_one,
-    integer,
-    minutes_of,
-    numbers,
-    one_of,
-    setting,
-    switch,
-    words,
-)
+from tierkeep._state import _jax
 from tierkeep._tierkeep import Save
 from tierkeep.errors import BugError, DeadlineError, FencedError, InvalidError, TierkeepError
 

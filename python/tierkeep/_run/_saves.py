@@ -11,7 +11,7 @@ import time
 import weakref
 from dataclasses import dataclass
 
-from tierkeep._notes import add_note
+from tierkeep._base._notes import add_note
 from tierkeep._run._events import Callback, Event
 from tierkeep._run._skips import Watch
 from tierkeep._tierkeep import Save

@@ -19,8 +19,8 @@ import logging
 import os
 from typing import Any, NamedTuple
 
-from tierkeep._facts import StepInfo
-from tierkeep._ranks.group import Group
+from tierkeep._base._facts import StepInfo
+from tierkeep._cluster.ranks.group import Group
 from tierkeep._run._after_stop import is_mark
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._saves import Saves, most_durable

@@ -29,23 +29,24 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from tierkeep._advice import Advisor
-from tierkeep._device._cuda import Stager
-from tierkeep._facts import StepInfo
-from tierkeep._nodes import Nodes
-from tierkeep._ranks.group import Group, Judge
-from tierkeep._run import _heartbeat, _status, _supervisor
-from tierkeep._run._changes import Changes
+from tierkeep._base import _status
+from tierkeep._base._advice import Advisor
+from tierkeep._base._changes import Changes
+from tierkeep._base._facts import StepInfo
+from tierkeep._base.settings._address import is_url
+from tierkeep._base.settings._job_name import derived
+from tierkeep._cluster.nodes import Nodes
+from tierkeep._cluster.ranks.group import Group, Judge
+from tierkeep._run import _heartbeat, _supervisor
 from tierkeep._run._events import Callback, EventDispatcher
 from tierkeep._run._store_once import StoreOnce
-from tierkeep._settings import _numa
-from tierkeep._settings._address import is_url
-from tierkeep._settings._job_name import derived
 from tierkeep._state._size import bytes_at_least
+from tierkeep._state.device import _numa
+from tierkeep._state.device._cuda import Stager
+from tierkeep._state.torch._reach import Reach
+from tierkeep._state.torch._taken_apart import TakenApart
+from tierkeep._state.torch._trainable import Trainable
 from tierkeep._tierkeep import Found, Handle, Reader, no_counters, reader_for, settings_for
-from tierkeep._torch._reach import Reach
-from tierkeep._torch._taken_apart import TakenApart
-from tierkeep._torch._trainable import Trainable
 from tierkeep.errors import DeadlineError, FencedError, InvalidError, UnavailableError
 
 logger = logging.getLogger("tierkeep")

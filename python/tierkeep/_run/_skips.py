@@ -23,7 +23,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from tierkeep._ranks.entries import SharedEntries
+from tierkeep._cluster.ranks.entries import SharedEntries
 from tierkeep._run._session import Session
 from tierkeep._tierkeep import Save
 

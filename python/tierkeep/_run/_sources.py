@@ -18,8 +18,7 @@ import hashlib
 import os
 from collections.abc import Callable
 
-from tierkeep import _advice
-from tierkeep._run import _status
+from tierkeep._base import _advice, _status
 from tierkeep._run._session import Session
 from tierkeep._state._script import Named, Record, Script
 from tierkeep._weights import _formats

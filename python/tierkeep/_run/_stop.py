@@ -28,8 +28,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
 
+from tierkeep._base._changes import Changes, Undo
 from tierkeep._run import _pool, _stuck
-from tierkeep._run._changes import Changes, Undo
 from tierkeep._run._session import Session
 from tierkeep._state._types import torch_if_imported
 from tierkeep.errors import InvalidError

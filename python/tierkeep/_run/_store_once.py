@@ -21,13 +21,13 @@ import logging
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from tierkeep._nodes import Nodes
-from tierkeep._ranks.entries import SharedEntries
-from tierkeep._ranks.group import Group
-from tierkeep._ranks.store import distributed
-from tierkeep._torch import _ddp
-from tierkeep._torch._checksums import checksums
-from tierkeep._torch._expanded import Expanded
+from tierkeep._cluster.nodes import Nodes
+from tierkeep._cluster.ranks.entries import SharedEntries
+from tierkeep._cluster.ranks.group import Group
+from tierkeep._cluster.ranks.store import distributed
+from tierkeep._state.torch import _ddp
+from tierkeep._state.torch._checksums import checksums
+from tierkeep._state.torch._expanded import Expanded
 
 logger = logging.getLogger("tierkeep")
 

@@ -25,7 +25,7 @@ import time
 import weakref
 from pathlib import Path
 
-from tierkeep._ranks.store import until
+from tierkeep._cluster.ranks.store import until
 from tierkeep._run._session import Session
 from tierkeep._tierkeep import end_by_signal, report_sigterm
 

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from tierkeep._settings._address import run_key
+from tierkeep._base.settings._address import run_key
 
 _numbers = itertools.count()
 

@@ -14,7 +14,7 @@ import logging
 import time
 
 from tierkeep._run._agreement import Agreement
-from tierkeep._torch._gradients import Gradients
+from tierkeep._state.torch._gradients import Gradients
 
 logger = logging.getLogger("tierkeep")
 

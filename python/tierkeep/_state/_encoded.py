@@ -15,8 +15,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from tierkeep import _jax
-from tierkeep._state import _markers, _omegaconf, _types
+from tierkeep._state import _jax, _markers, _omegaconf, _types
 from tierkeep.errors import InvalidError
 
 

@@ -1,7 +1,7 @@
 """Warns once about progress that a script's saves leave out.
 
 A script may put a copy into its state, the dict that `state_dict()` returned before the training,
-which does not follow the optimizer. Or it may save while gradients wait (`_torch/_gradients.py`).
+which does not follow the optimizer. Or it may save while gradients wait (`torch/_gradients.py`).
 
 # Invariants
 
@@ -15,12 +15,11 @@ import logging
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from tierkeep import _jax
-from tierkeep._run._changes import Changes
-from tierkeep._state import _encoded, _nnx, _tree, _types
+from tierkeep._base._changes import Changes
+from tierkeep._state import _encoded, _jax, _nnx, _tree, _types
 from tierkeep._state._paths import Keys, place
-from tierkeep._torch import _data_position
-from tierkeep._torch._gradients import Gradients
+from tierkeep._state.torch import _data_position
+from tierkeep._state.torch._gradients import Gradients
 
 logger = logging.getLogger("tierkeep")
 

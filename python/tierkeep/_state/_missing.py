@@ -20,11 +20,11 @@ import weakref
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-from tierkeep._rng import Rng
-from tierkeep._settings._versions import module_if_has
+from tierkeep._base.settings._versions import module_if_has
 from tierkeep._state import _encoded, _tree, _types, _variables
+from tierkeep._state._rng import Rng
 from tierkeep._state._variables import attributes, kind_of
-from tierkeep._torch import _data_position
+from tierkeep._state.torch import _data_position
 
 logger = logging.getLogger("tierkeep")
 

@@ -7,8 +7,7 @@ import math
 import sys
 from typing import Any
 
-from tierkeep import _jax
-from tierkeep._state import _sharded, _subclasses, _tree, _types
+from tierkeep._state import _jax, _sharded, _subclasses, _tree, _types
 
 
 def may_be_in(state: Any) -> bool:

@@ -14,7 +14,7 @@ import pickle
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
-from tierkeep._settings._checks import names as pickled_names
+from tierkeep._base.settings._checks import names as pickled_names
 from tierkeep._state._types import TORCH_DTYPES, library, name_of, plain_tensor_types
 from tierkeep.errors import InvalidError
 

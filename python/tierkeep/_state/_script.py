@@ -29,15 +29,15 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from tierkeep import _advice, _jax
-from tierkeep._export._models import Models
-from tierkeep._rng import Rng, checksums, separate
-from tierkeep._state import _gaps, _markers, _tree, _types
+from tierkeep._base import _advice
+from tierkeep._state import _gaps, _jax, _markers, _tree, _types
 from tierkeep._state._paths import Keys, place
+from tierkeep._state._rng import Rng, checksums, separate
+from tierkeep._state.models._models import Models
+from tierkeep._state.torch import _data_position, _tensors, _wrappers
+from tierkeep._state.torch._trainable import Trainable
+from tierkeep._state.torch._trained import Base, Trained
 from tierkeep._tierkeep import join_path
-from tierkeep._torch import _data_position, _tensors, _wrappers
-from tierkeep._torch._trainable import Trainable
-from tierkeep._torch._trained import Base, Trained
 
 logger = logging.getLogger("tierkeep")
 
@@ -92,12 +92,12 @@ class Record(NamedTuple):
     #: `Models.sources`.
     sources: dict[str, str] | None = None
     inputs: Inputs | None = None
-    #: The stored tree of `_loop/progress.py`. Up to release 0.2.2, it was JSON.
+    #: The stored tree of `_job/loop/progress.py`. Up to release 0.2.2, it was JSON.
     loop: Any = None
     #: The requests that the run has carried out (`_run/_rollback.py`).
     rollbacks: list[str] | None = None
     named: Named | None = None
-    #: What training has frozen or unfrozen (`_torch/_trainable.py`).
+    #: What training has frozen or unfrozen (`_state/torch/_trainable.py`).
     trainable: dict[str, Any] | None = None
 
     def settings(self) -> Values:

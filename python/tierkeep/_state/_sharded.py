@@ -53,7 +53,7 @@ class Pieces:
 
 
 class HasPartsError(InvalidError):
-    """A shard is a subclass that must be taken apart first (`_torch/_taken_apart.py`)."""
+    """A shard is a subclass that must be taken apart first (`_state/torch/_taken_apart.py`)."""
 
 
 def look(tensor: Any) -> Sharded | None:

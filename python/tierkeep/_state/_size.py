@@ -6,8 +6,7 @@ import contextlib
 from collections.abc import Iterator
 from typing import Any
 
-from tierkeep import _jax
-from tierkeep._state import _tree, _types
+from tierkeep._state import _jax, _tree, _types
 from tierkeep.errors import InvalidError
 
 

@@ -15,9 +15,8 @@ import itertools
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
-from tierkeep import _jax
-from tierkeep._settings._versions import module_if_has
-from tierkeep._state import _omegaconf, _types
+from tierkeep._base.settings._versions import module_if_has
+from tierkeep._state import _jax, _omegaconf, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep.errors import InvalidError
 

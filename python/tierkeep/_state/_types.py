@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from tierkeep import _tierkeep
-from tierkeep._settings._versions import module_if_has
+from tierkeep._base.settings._versions import module_if_has
 from tierkeep._state import _markers
 from tierkeep.errors import InvalidError, UnavailableError
 

@@ -7,7 +7,7 @@ import logging
 import os
 from collections.abc import Mapping
 
-from tierkeep._settings._names import place
+from tierkeep._base.settings._names import place
 from tierkeep._tierkeep import folder_of, is_url, parse_path
 from tierkeep._weights import _formats
 

@@ -10,10 +10,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Protocol
 
-from tierkeep import _jax
 from tierkeep._restore._builder import Key, Part, empty
+from tierkeep._state import _jax
+from tierkeep._state.torch._tensors import copy, dtype_name, like
 from tierkeep._tierkeep import describe
-from tierkeep._torch._tensors import copy, dtype_name, like
 from tierkeep.errors import CheckpointNotFoundError, CorruptError
 
 # What JSON of another form raises when it is read as a header.

@@ -99,7 +99,7 @@ def _end(number: int, _: object) -> None:
 # arguments come from stdin: options may be secrets, and other users can read a command line.
 _RUN = """
 import json, sys
-from tierkeep._export import _tasks
+from tierkeep._cli.export import _tasks
 sys.exit(_tasks.export(json.load(sys.stdin)))
 """
 

@@ -14,23 +14,23 @@ import logging
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from typing import Any
 
-from tierkeep import _advice, _jax
-from tierkeep._export._kinds import note_source
-from tierkeep._notes import add_note
+from tierkeep._base import _advice
+from tierkeep._base._notes import add_note
+from tierkeep._base.settings._address import is_url
 from tierkeep._restore import _rename
 from tierkeep._restore._builder import Make, Source
 from tierkeep._restore._context import Job
 from tierkeep._restore._modules import ModulePlan
 from tierkeep._restore._plan import Plan, RestoreOptions
 from tierkeep._restore._request import Request
-from tierkeep._settings._address import is_url
-from tierkeep._state import _markers, _nnx, _tree
+from tierkeep._state import _jax, _markers, _nnx, _tree
 from tierkeep._state._paths import Exclude, Include, Keys
 from tierkeep._state._script import split_record
 from tierkeep._state._tree import is_tensor
+from tierkeep._state.models._kinds import note_source
+from tierkeep._state.torch import _modules, _tensors
+from tierkeep._state.torch._trained import Trained
 from tierkeep._tierkeep import Found, Reader, join_path
-from tierkeep._torch import _modules, _tensors
-from tierkeep._torch._trained import Trained
 from tierkeep._weights import _libraries, _live, _matching, _sources
 from tierkeep._weights._files import Weights, entry_of
 from tierkeep._weights._module_plans import LoaderPlan, has_own_loader, unloaded_frozen

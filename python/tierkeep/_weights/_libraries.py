@@ -16,7 +16,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from tierkeep._weights._compat import is_version_4, renamed_by_version_4, was_loaded
+from tierkeep._state.models._compat import is_version_4, renamed_by_version_4, was_loaded
 from tierkeep._weights._view import View
 from tierkeep.errors import MismatchError
 

@@ -6,15 +6,14 @@ import copy
 from collections.abc import Hashable, Mapping
 from typing import Any
 
-from tierkeep import _jax
 from tierkeep._restore._copy_plan import facts_of
 from tierkeep._restore._loads import Stage
 from tierkeep._restore._objects import stage_of
-from tierkeep._state import _nnx, _sharded, _subclasses, _tree, _types
+from tierkeep._state import _jax, _nnx, _sharded, _subclasses, _tree, _types
 from tierkeep._state._paths import Keys
 from tierkeep._state._tree import is_object, is_tensor
-from tierkeep._torch import _modules, _tensors
-from tierkeep._torch._trained import Trained
+from tierkeep._state.torch import _modules, _tensors
+from tierkeep._state.torch._trained import Trained
 
 
 def leaves(state: Any) -> list[tuple[Keys, Any]]:

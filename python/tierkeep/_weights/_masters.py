@@ -9,9 +9,9 @@ from __future__ import annotations
 import weakref
 from typing import Any
 
-from tierkeep._run._changes import Changes
-from tierkeep._torch import _optimizers, _reach, _tensors
-from tierkeep._torch._hooks import add_hook, uncompiled
+from tierkeep._base._changes import Changes
+from tierkeep._state.torch import _optimizers, _reach, _tensors
+from tierkeep._state.torch._hooks import add_hook, uncompiled
 from tierkeep.errors import InvalidError
 
 #: At most so many masters of an optimizer are compared with the model.

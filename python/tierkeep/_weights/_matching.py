@@ -9,13 +9,13 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from tierkeep import _advice
+from tierkeep._base import _advice
 from tierkeep._restore._differences import some
 from tierkeep._state._paths import Keys
+from tierkeep._state.models._compat import reported
+from tierkeep._state.torch import _modules, _optimizers, _wrappers
 from tierkeep._tierkeep import join_path
-from tierkeep._torch import _modules, _optimizers, _wrappers
 from tierkeep._weights import _libraries
-from tierkeep._weights._compat import reported
 from tierkeep._weights._files import Weights
 from tierkeep._weights._libraries import Names
 from tierkeep._weights._view import View

@@ -9,8 +9,8 @@ from typing import Any
 from tierkeep._restore._context import Context
 from tierkeep._restore._modules import ModulePlan
 from tierkeep._state._paths import Keys
-from tierkeep._torch import _modules, _shard_sums
-from tierkeep._torch._trained import Trained
+from tierkeep._state.torch import _modules, _shard_sums
+from tierkeep._state.torch._trained import Trained
 from tierkeep._weights._matching import Match
 from tierkeep._weights._view import View
 

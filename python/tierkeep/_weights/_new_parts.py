@@ -9,11 +9,10 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from tierkeep import _jax
-from tierkeep._state import _tree
+from tierkeep._state import _jax, _tree
 from tierkeep._state._paths import Keys
+from tierkeep._state.torch import _tensors
 from tierkeep._tierkeep import join_path
-from tierkeep._torch import _tensors
 from tierkeep._weights import _live
 
 

@@ -15,23 +15,23 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from tierkeep import _advice, _jax
-from tierkeep._notes import add_note
+from tierkeep._base import _advice
+from tierkeep._base._notes import add_note
+from tierkeep._base.settings._address import is_url
 from tierkeep._restore import _rename
 from tierkeep._restore._context import Job
 from tierkeep._restore._differences import some
 from tierkeep._restore._plan import Plan, RestoreOptions
-from tierkeep._rng import Rng
-from tierkeep._settings._address import is_url
-from tierkeep._state import _encoded, _markers, _nnx, _omegaconf, _tree, _types
+from tierkeep._state import _encoded, _jax, _markers, _nnx, _omegaconf, _tree, _types
 from tierkeep._state._gaps import Gap
 from tierkeep._state._paths import Keys, place
+from tierkeep._state._rng import Rng
 from tierkeep._state._types import MISSING
+from tierkeep._state.torch import _data_position, _modules, _optimizers, _wrappers
+from tierkeep._state.torch._named_optimizer import NamedOptimizer
+from tierkeep._state.torch._optimizers import unnamed
+from tierkeep._state.torch._trained import Base, Trained
 from tierkeep._tierkeep import Reader, join_path
-from tierkeep._torch import _data_position, _modules, _optimizers, _wrappers
-from tierkeep._torch._named_optimizer import NamedOptimizer
-from tierkeep._torch._optimizers import unnamed
-from tierkeep._torch._trained import Base, Trained
 from tierkeep._weights import _formats, _live, _matching, _sources, _trees
 from tierkeep._weights._files import Weights
 from tierkeep._weights._init_from import frozen_error

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from tierkeep import _advice
+from tierkeep._base import _advice
 from tierkeep._restore import _rename
 from tierkeep._restore._builder import Key, Part, empty, key_of
 from tierkeep._state import _markers, _types

@@ -13,13 +13,12 @@ import zipfile
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from tierkeep import _jax
 from tierkeep._restore._builder import Key, Part
-from tierkeep._state import _markers, _pickles, _types
+from tierkeep._state import _jax, _markers, _pickles, _types
 from tierkeep._state._paths import Keys
 from tierkeep._state._tree import is_tensor
+from tierkeep._state.torch import _tensors
 from tierkeep._tierkeep import join_path
-from tierkeep._torch import _tensors
 from tierkeep._weights import _formats
 from tierkeep._weights._files import Entry, Weights, copy_box, entry_of, name_of
 from tierkeep.errors import CorruptError, InvalidError, TierkeepError, UnavailableError

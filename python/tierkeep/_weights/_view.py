@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from tierkeep._restore._builder import Key, Part, Source, empty, key_of
 from tierkeep._state import _markers, _types
-from tierkeep._torch import _tensors
+from tierkeep._state.torch import _tensors
 from tierkeep._weights._files import copy_box, entry_of, memory, name_of
 
 Compute = Callable[[], Mapping[str, Any]]

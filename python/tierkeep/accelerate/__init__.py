@@ -23,7 +23,7 @@ they save to that directory first, in `project_dir` if it is set. An object with
 `register_for_checkpointing` needs no files.
 """
 
-from tierkeep._settings import _versions
+from tierkeep._base.settings import _versions
 
 with _versions.importing(__name__, "torch", "accelerate"):
     from tierkeep.accelerate._keeper import Keeper

@@ -15,21 +15,21 @@ from accelerate import PartialState
 from accelerate.utils import gather_object
 from torch.distributed.tensor import DTensor
 
-from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._export._kinds import is_a
-from tierkeep._facts import Restored
+from tierkeep._base._facts import Restored
+from tierkeep._base.settings._checks import flag
 from tierkeep._job.carried_files import Files
+from tierkeep._job.checkpointer import Checkpointer, driver
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._restore._request import Request
 from tierkeep._run import _new_settings
-from tierkeep._settings._checks import flag
 from tierkeep._state import _markers
 from tierkeep._state._paths import Exclude
 from tierkeep._state._script import split_record
+from tierkeep._state.models._kinds import is_a
+from tierkeep._state.torch import _reach, _trained
+from tierkeep._state.torch._modules import is_partitioned
 from tierkeep._tierkeep import Found
-from tierkeep._torch import _reach, _trained
-from tierkeep._torch._modules import is_partitioned
 from tierkeep.errors import InvalidError, TierkeepError
 from tierkeep.torch import OptimizerState
 from tierkeep.torch._training import unwrapped

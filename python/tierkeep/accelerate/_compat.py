@@ -6,8 +6,8 @@ import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from tierkeep._run._changes import Changes
-from tierkeep._settings._versions import require_names
+from tierkeep._base._changes import Changes
+from tierkeep._base.settings._versions import require_names
 
 
 def check_accelerator(accelerator: Any) -> None:

@@ -17,7 +17,7 @@ from typing import Any
 from accelerate.utils import gather_object, save_fsdp_model, save_fsdp_optimizer
 
 from tierkeep._job import carried_files
-from tierkeep._rng import Rng
+from tierkeep._state._rng import Rng
 from tierkeep._tierkeep import Found
 from tierkeep.accelerate._common import numbered, share_of_files
 from tierkeep.accelerate._compat import load_hooks, prepared, save_hooks

@@ -20,21 +20,21 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from accelerate import Accelerator
 
-from tierkeep._advice import WayIn
-from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._facts import Restored
+from tierkeep._base._advice import WayIn
+from tierkeep._base._facts import Restored
+from tierkeep._base.settings._checks import flag, setting
+from tierkeep._base.settings._retention import keeping
 from tierkeep._job import edits, launcher
 from tierkeep._job.carried_files import FILES
+from tierkeep._job.checkpointer import Checkpointer, driver
 from tierkeep._job.decisions import Action
 from tierkeep._job.job import Job, is_success
-from tierkeep._loaders import followed, of_accelerate
+from tierkeep._job.loaders import followed, of_accelerate
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
-from tierkeep._rng import Rng
 from tierkeep._run import _rollback
-from tierkeep._settings._checks import flag, setting
-from tierkeep._settings._retention import keeping
 from tierkeep._state._missing import Framework
+from tierkeep._state._rng import Rng
 from tierkeep._tierkeep import Save, fail_at_exit
 from tierkeep.accelerate import _common
 from tierkeep.accelerate._common import RankState, State, numbered

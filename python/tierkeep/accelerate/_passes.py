@@ -1,4 +1,4 @@
-"""`FollowedPlace`: lets the script read a prepared loader through `_loaders/followed.py`.
+"""`FollowedPlace`: lets the script read a prepared loader through `_job/loaders/followed.py`.
 
 A loader is within a pass while the script has an iterator that has not reached the last batch. A
 stateful loader stays there after the script has left the loop, as it does in `save_state`.
@@ -15,11 +15,11 @@ from typing import Any
 
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 
-from tierkeep._loaders.followed import Followed, Job, Pass
-from tierkeep._loaders.of_accelerate import Place, State
+from tierkeep._job.loaders.followed import Followed, Job, Pass
+from tierkeep._job.loaders.of_accelerate import Place, State
 from tierkeep._state._markers import PER_RANK
 from tierkeep._state._types import MISSING
-from tierkeep._torch import _data_position
+from tierkeep._state.torch import _data_position
 
 logger = logging.getLogger("tierkeep")
 

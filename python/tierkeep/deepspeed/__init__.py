@@ -17,7 +17,7 @@ has deleted the step: `tierkeep ls` shows which steps exist. DeepSpeed's own scr
 files: `export` writes them.
 """
 
-from tierkeep._settings import _versions
+from tierkeep._base.settings import _versions
 
 with _versions.importing(__name__, "torch", "deepspeed"):
     from tierkeep.deepspeed._engine import CheckpointEngine, attach, resume

@@ -11,8 +11,8 @@ import torch
 from deepspeed.runtime import engine as engine_module
 from deepspeed.utils import zero_to_fp32
 
+from tierkeep._base.settings._versions import expect_names, require_names
 from tierkeep._job.patches import replaced
-from tierkeep._settings._versions import expect_names, require_names
 
 #: Only some ZeRO optimizers have the first name. The others are torch's.
 _UNCHECKED = ("_param_slice_mappings", "_metadata", "_make_wrapper_subclass")

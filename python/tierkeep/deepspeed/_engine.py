@@ -18,13 +18,13 @@ from deepspeed.runtime.checkpoint_engine.checkpoint_engine import (
     CheckpointEngine as _CheckpointEngine,
 )
 
-from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._facts import StepInfo
+from tierkeep._base._facts import StepInfo
+from tierkeep._base.settings import _ignored
+from tierkeep._base.settings._address import anywhere
+from tierkeep._base.settings._retention import keeping
+from tierkeep._cluster.ranks.group import of_first_rank
 from tierkeep._job import placeholders
-from tierkeep._ranks.group import of_first_rank
-from tierkeep._settings import _ignored
-from tierkeep._settings._address import anywhere
-from tierkeep._settings._retention import keeping
+from tierkeep._job.checkpointer import Checkpointer, driver
 from tierkeep._tierkeep import Reader, parse_address
 from tierkeep.deepspeed import _files, _values
 from tierkeep.deepspeed._compat import check_engine, committed_tag, read_with

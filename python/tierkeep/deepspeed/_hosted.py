@@ -18,12 +18,12 @@ import types
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
-from tierkeep import _advice
-from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._base import _advice
+from tierkeep._job.checkpointer import Checkpointer, driver
 from tierkeep._job.patches import replaced
 from tierkeep._state._paths import Exclude, Keys
+from tierkeep._state.torch import _rates
 from tierkeep._tierkeep import Found
-from tierkeep._torch import _rates
 from tierkeep.deepspeed import _files, _values
 from tierkeep.deepspeed._compat import check_hosted_engine, param_shapes, write_without_model
 from tierkeep.deepspeed._partition import mark

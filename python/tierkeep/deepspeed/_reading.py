@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 
+from tierkeep._base.settings._address import anywhere
+from tierkeep._base.settings._checks import names
 from tierkeep._restore._builder import Builder
-from tierkeep._settings._address import anywhere
-from tierkeep._settings._checks import names
 from tierkeep._state import _markers
 from tierkeep._tierkeep import Found, Reader, parse_path
 from tierkeep.deepspeed import _files, _values

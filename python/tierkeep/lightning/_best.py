@@ -12,10 +12,10 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._job.best_model import BestModels
+from tierkeep._job.checkpointer import Checkpointer, driver
 from tierkeep._run._load import read
-from tierkeep._torch._wrappers import as_in_torch
+from tierkeep._state.torch._wrappers import as_in_torch
 from tierkeep.errors import CheckpointNotFoundError, TierkeepError
 from tierkeep.lightning import _compat, _host
 from tierkeep.lightning._hyperparameters import with_configs, with_omitted

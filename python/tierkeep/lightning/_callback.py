@@ -10,19 +10,19 @@ import os
 from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
-from tierkeep._advice import WayIn
-from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._facts import Restored
+from tierkeep._base._advice import WayIn
+from tierkeep._base._facts import Restored
+from tierkeep._base.settings import _ignored
+from tierkeep._base.settings._checks import names
 from tierkeep._job import best_model, decisions, job, unfinished
+from tierkeep._job.checkpointer import Checkpointer, driver
 from tierkeep._job.decisions import Action, Origin
 from tierkeep._job.experiment import Experiment
 from tierkeep._job.patches import replaced, wrapped
 from tierkeep._job.stop_rules import ATTRIBUTE, StopRules, log_no_step_left
-from tierkeep._rng import Rng
 from tierkeep._run import _rollback
-from tierkeep._settings import _ignored
-from tierkeep._settings._checks import names
-from tierkeep._torch import _rates
+from tierkeep._state._rng import Rng
+from tierkeep._state.torch import _rates
 from tierkeep.errors import InvalidError
 from tierkeep.lightning import (
     _best,

@@ -10,8 +10,8 @@ from __future__ import annotations
 import contextlib
 import os
 
-from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._job import placeholders
+from tierkeep._job.checkpointer import Checkpointer, driver
 from tierkeep.errors import CheckpointNotFoundError
 from tierkeep.lightning import _host, _markers
 from tierkeep.lightning._markers import Change, Marker

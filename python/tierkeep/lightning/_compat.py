@@ -6,8 +6,8 @@ import inspect
 from contextlib import AbstractContextManager
 from typing import Any
 
+from tierkeep._base.settings._versions import is_before, require, require_names
 from tierkeep._job.patches import replaced
-from tierkeep._settings._versions import is_before, require, require_names
 
 #: Names of objects that exist only later, or only in some jobs: loaders and their iterators,
 #: metrics, callbacks, and the optimizer's wrapper.

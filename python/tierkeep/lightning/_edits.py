@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Iterator
 from typing import Any
 
-from tierkeep._torch._copies import copied
+from tierkeep._state.torch._copies import copied
 from tierkeep.lightning import _host
 
 _HOOK = "on_load_checkpoint"

@@ -24,9 +24,9 @@ from typing import Any
 import torch
 
 from tierkeep._job.patches import replaced, wrapped
-from tierkeep._rng import Rng
+from tierkeep._state._rng import Rng
 from tierkeep._state._tree import is_object
-from tierkeep._torch._copies import copied
+from tierkeep._state.torch._copies import copied
 from tierkeep.lightning import _compat, _host, _repeats
 
 logger = logging.getLogger("tierkeep")

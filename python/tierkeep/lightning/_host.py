@@ -9,7 +9,7 @@ import importlib.util
 import sys
 from typing import Any
 
-from tierkeep._settings import _versions
+from tierkeep._base.settings import _versions
 
 
 def _names() -> tuple[str, str]:

@@ -9,13 +9,13 @@ from typing import Any
 
 import torch
 
-from tierkeep._checkpointer import Level, driver
+from tierkeep._base._notes import add_note
+from tierkeep._base.settings._checks import names
+from tierkeep._base.settings._retention import keeping
+from tierkeep._cluster.nodes.folder import homes
 from tierkeep._job import placeholders
-from tierkeep._nodes.folder import homes
-from tierkeep._notes import add_note
+from tierkeep._job.checkpointer import Level, driver
 from tierkeep._run._load import load, steps
-from tierkeep._settings._checks import names
-from tierkeep._settings._retention import keeping
 from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
 from tierkeep.lightning import _changes, _host, _markers
 from tierkeep.lightning._compat import load_options, module_from

@@ -1,4 +1,4 @@
-"""Lets Lightning read its training loaders through `_loaders/followed.py`.
+"""Lets Lightning read its training loaders through `_job/loaders/followed.py`.
 
 A `CombinedLoader` iterates over a `_Source` in place of each loader. Lightning begins the first
 pass while it creates the loaders, which may be before the restore. If it is after the restore, that
@@ -15,11 +15,11 @@ from typing import Any
 
 import torch
 
+from tierkeep._base._changes import Changes
+from tierkeep._job.loaders.followed import Followed, Job, Pass, State
+from tierkeep._job.loaders.generators import States, plain
+from tierkeep._job.loaders.stateful import ByLoaderState
 from tierkeep._job.patches import replaced, wrapped
-from tierkeep._loaders.followed import Followed, Job, Pass, State
-from tierkeep._loaders.generators import States, plain
-from tierkeep._loaders.stateful import ByLoaderState
-from tierkeep._run._changes import Changes
 from tierkeep.lightning import _compat, _host, _old_loaders
 
 

@@ -13,9 +13,9 @@ from typing import Any
 
 import torch
 
-from tierkeep._loaders.followed import Followed, State
-from tierkeep._loaders.generators import Generators
-from tierkeep._loaders.sampled import BySampler
+from tierkeep._job.loaders.followed import Followed, State
+from tierkeep._job.loaders.generators import Generators
+from tierkeep._job.loaders.sampled import BySampler
 from tierkeep.lightning import _compat
 
 logger = logging.getLogger("tierkeep")

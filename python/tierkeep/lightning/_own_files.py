@@ -12,7 +12,7 @@ import os
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from tierkeep._settings._address import run_key
+from tierkeep._base.settings._address import run_key
 from tierkeep.lightning import _compat
 
 logger = logging.getLogger("tierkeep")

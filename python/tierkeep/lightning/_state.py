@@ -14,7 +14,7 @@ from tierkeep._job import overrides
 from tierkeep._job.patches import replaced
 from tierkeep._state import _markers, _missing
 from tierkeep._state._paths import Keys
-from tierkeep._torch import _ddp
+from tierkeep._state.torch import _ddp
 from tierkeep.errors import InvalidError
 from tierkeep.lightning import _compat, _host, _own_files
 from tierkeep.lightning._edits import Edits

@@ -10,7 +10,7 @@ import contextlib
 import logging
 from typing import Any
 
-from tierkeep._torch._hooks import uncompiled
+from tierkeep._state.torch._hooks import uncompiled
 
 logger = logging.getLogger("tierkeep")
 

@@ -18,7 +18,7 @@ them too. Orbax commits a step only after the checkpoint of all processes is com
 The run keeps what Orbax has committed until Orbax deletes it.
 """
 
-from tierkeep._settings import _versions
+from tierkeep._base.settings import _versions
 
 with _versions.importing(__name__, "orbax-checkpoint", "jax"):
     from tierkeep.orbax import _cleanup, _lost

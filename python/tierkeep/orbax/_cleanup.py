@@ -21,7 +21,7 @@ from typing import Any
 import orbax.checkpoint as ocp
 from etils import epath
 
-from tierkeep._settings._address import is_url
+from tierkeep._base.settings._address import is_url
 
 logger = logging.getLogger("tierkeep")
 

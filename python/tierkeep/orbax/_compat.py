@@ -8,8 +8,8 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from tierkeep._base.settings._versions import expect_names
 from tierkeep._job.patches import replaced
-from tierkeep._settings._versions import expect_names
 
 #: Without the first two, attaching fails at once. The others belong to the older form of arguments,
 #: to items that are no trees, to v1's context, and to Python's `threading`.

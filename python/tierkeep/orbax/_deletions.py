@@ -11,8 +11,8 @@ import weakref
 from collections.abc import Iterable
 from typing import Any
 
-from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._job import placeholders
+from tierkeep._job.checkpointer import Checkpointer, driver
 from tierkeep._tierkeep import Save
 from tierkeep.errors import TierkeepError
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from tierkeep._settings._address import is_url
-from tierkeep._settings._checks import setting
+from tierkeep._base.settings._address import is_url
+from tierkeep._base.settings._checks import setting
 
 _SCHEDULES = {"disk": ("disk_every",), "object": ("disk_every", "object_every")}
 

@@ -12,8 +12,8 @@ from typing import Any
 import orbax.checkpoint as ocp
 from etils import epath
 
+from tierkeep._base.settings._address import run_key
 from tierkeep._job import placeholders
-from tierkeep._settings._address import run_key
 from tierkeep.errors import CheckpointNotFoundError, TierkeepError
 from tierkeep.orbax import _compat, _deletions, _levels, _places, _runs
 

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Literal
 import orbax.checkpoint.experimental.v1 as ocp
 from etils import epath
 
-from tierkeep._settings import _versions
+from tierkeep._base.settings import _versions
 from tierkeep.orbax import _cleanup, _compat, _lost, _runs, _trees
 
 # The name of the tree that Orbax's `save` and `load` are about.

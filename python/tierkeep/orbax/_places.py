@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from etils import epath
 
-from tierkeep._settings._address import is_url
+from tierkeep._base.settings._address import is_url
 from tierkeep.errors import InvalidError
 
 _FILE = "tierkeep.json"

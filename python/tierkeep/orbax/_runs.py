@@ -30,19 +30,19 @@ from typing import Any, NamedTuple
 from etils import epath
 from orbax.checkpoint import multihost
 
-from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._facts import StepInfo
-from tierkeep._nodes import reading
-from tierkeep._nodes.folder import homes
-from tierkeep._notes import add_note
-from tierkeep._ranks.identity import detect
+from tierkeep._base._facts import StepInfo
+from tierkeep._base._notes import add_note
+from tierkeep._base.settings import _ignored
+from tierkeep._base.settings._address import anywhere, run_key
+from tierkeep._base.settings._checks import names
+from tierkeep._cluster.nodes import reading
+from tierkeep._cluster.nodes.folder import homes
+from tierkeep._cluster.ranks.identity import detect
+from tierkeep._job.checkpointer import Checkpointer, driver
 from tierkeep._restore._builder import Builder
 from tierkeep._restore._plan import RestoreOptions
 from tierkeep._run._restorer import Part, fill
 from tierkeep._run._saves import most_durable
-from tierkeep._settings import _ignored
-from tierkeep._settings._address import anywhere, run_key
-from tierkeep._settings._checks import names
 from tierkeep._state._paths import Include
 from tierkeep._tierkeep import Found, Reader, Save
 from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError

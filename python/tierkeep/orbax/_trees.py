@@ -14,9 +14,9 @@ import jax as _jax_module
 import numpy as np
 from orbax.checkpoint import RestoreArgs
 
-from tierkeep._jax import path_key
 from tierkeep._restore._builder import Builder, Make, Source
 from tierkeep._state import _markers, _types
+from tierkeep._state._jax import path_key
 from tierkeep._state._paths import Exclude, Keys
 from tierkeep._tierkeep import join_path
 

@@ -12,7 +12,7 @@ Passing `checkpoint_id="tierkeep:///ckpt/gpt/step-100"` instead has the same eff
     state = tierkeep.torch.training_state(model, optimizer, scheduler=scheduler, loader=loader)
 """
 
-from tierkeep._settings import _versions
+from tierkeep._base.settings import _versions
 
 with _versions.importing(__name__, "torch"):
     from tierkeep.torch import _url

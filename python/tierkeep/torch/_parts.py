@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from tierkeep._torch import _modules, _wrappers
+from tierkeep._state.torch import _modules, _wrappers
 from tierkeep.errors import InvalidError
 from tierkeep.torch._compat import IncompatibleKeys
 

@@ -17,14 +17,14 @@ from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, LoadPla
 from torch.distributed.checkpoint.storage import StorageReader as _StorageReader
 from torch.futures import Future
 
+from tierkeep._base.settings._address import anywhere
+from tierkeep._base.settings._checks import names
+from tierkeep._base.settings._names import is_place, place
+from tierkeep._cluster.nodes import reading
 from tierkeep._job import decisions
-from tierkeep._nodes import reading
 from tierkeep._restore import _upload
 from tierkeep._restore._builder import Builder, Key, Part
 from tierkeep._restore._saved_shards import SavedShards
-from tierkeep._settings._address import anywhere
-from tierkeep._settings._checks import names
-from tierkeep._settings._names import is_place, place
 from tierkeep._state import _subclasses
 from tierkeep._tierkeep import Found, Reader, parse_path
 from tierkeep._weights import _dcp_steps, _formats

@@ -12,12 +12,12 @@ import sys
 from collections.abc import Iterable
 from typing import Any
 
-from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._nodes import reading
+from tierkeep._base.settings import _ignored
+from tierkeep._base.settings._address import run_key
+from tierkeep._base.settings._versions import expect_names
+from tierkeep._cluster.nodes import reading
+from tierkeep._job.checkpointer import Checkpointer, driver
 from tierkeep._run._saves import most_durable
-from tierkeep._settings import _ignored
-from tierkeep._settings._address import run_key
-from tierkeep._settings._versions import expect_names
 from tierkeep._tierkeep import Save
 from tierkeep.errors import InvalidError
 from tierkeep.torch._staged import LastWrite

@@ -17,8 +17,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep._settings._names import place
-from tierkeep._settings._retention import keeping
+from tierkeep._base.settings._names import place
+from tierkeep._base.settings._retention import keeping
 
 logger = logging.getLogger("tierkeep")
 

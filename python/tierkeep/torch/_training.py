@@ -8,10 +8,10 @@ from typing import Any
 
 import torch
 
-from tierkeep._rng import Rng
+from tierkeep._state._rng import Rng
 from tierkeep._state._tree import is_object
-from tierkeep._torch import _ddp, _optimizers, _trained, _wrappers
-from tierkeep._torch._named_optimizer import NamedOptimizer
+from tierkeep._state.torch import _ddp, _optimizers, _trained, _wrappers
+from tierkeep._state.torch._named_optimizer import NamedOptimizer
 from tierkeep.errors import InvalidError
 from tierkeep.torch._parts import Parts
 

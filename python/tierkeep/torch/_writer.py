@@ -19,11 +19,11 @@ from torch.distributed.checkpoint.storage import StorageWriter as _StorageWriter
 from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
-from tierkeep._checkpointer import driver
-from tierkeep._ranks.group import of_first_rank
+from tierkeep._base.settings._names import is_place, place
+from tierkeep._base.settings._retention import keeping
+from tierkeep._cluster.ranks.group import of_first_rank
+from tierkeep._job.checkpointer import driver
 from tierkeep._run._saves import failure
-from tierkeep._settings._names import is_place, place
-from tierkeep._settings._retention import keeping
 from tierkeep._tierkeep import Save
 from tierkeep.errors import InvalidError
 from tierkeep.torch import _items, _runs

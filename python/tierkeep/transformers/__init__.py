@@ -8,7 +8,7 @@
 Trainer's own newest one, whichever is newer. On a fresh run it returns None.
 """
 
-from tierkeep._settings import _versions
+from tierkeep._base.settings import _versions
 
 with _versions.importing(__name__, "torch", "transformers", "accelerate"):
     from tierkeep.transformers._callback import CheckpointCallback

@@ -17,9 +17,9 @@ import transformers.trainer
 from safetensors import SafetensorError, safe_open
 from transformers.trainer import TRAINER_STATE_NAME
 
-from tierkeep._checkpointer import driver
 from tierkeep._job import carried_files
 from tierkeep._job.best_model import BestModels
+from tierkeep._job.checkpointer import driver
 from tierkeep._job.patches import replaced
 from tierkeep._state._trainer_log import plain
 from tierkeep.accelerate._common import RankState

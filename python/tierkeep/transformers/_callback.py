@@ -36,19 +36,19 @@ from typing import Any, Literal
 import transformers.trainer
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-from tierkeep._advice import WayIn
-from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._base._advice import WayIn
+from tierkeep._base.settings._checks import flag
 from tierkeep._job import arguments, best_model, job, launcher, overrides, unfinished
 from tierkeep._job.carried_files import FILES
+from tierkeep._job.checkpointer import Checkpointer, driver
 from tierkeep._job.decisions import Action, Origin
 from tierkeep._job.edits import Effect
 from tierkeep._job.experiment import Experiment
+from tierkeep._job.loaders.of_accelerate import Order
 from tierkeep._job.patches import end_with, replaced, wrapped
-from tierkeep._loaders.of_accelerate import Order
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._run import _new_settings, _rollback
-from tierkeep._settings._checks import flag
 from tierkeep._state import _markers, _missing
 from tierkeep._state._script import split_record
 from tierkeep._state._trainer_log import Log, rows_of

@@ -8,8 +8,8 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from tierkeep._base.settings._versions import require_names
 from tierkeep._job.patches import wrapped
-from tierkeep._settings._versions import require_names
 
 # Methods of the Trainer that the callback replaces, or that it looks for in subclasses.
 LOOP = "_inner_training_loop"

@@ -23,7 +23,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from tierkeep._job.patches import replaced
-from tierkeep._rng import Rng
+from tierkeep._state._rng import Rng
 
 _NOTE = ".tierkeep-extra"
 

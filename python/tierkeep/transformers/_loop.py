@@ -11,7 +11,7 @@ from transformers import Trainer, TrainerState, TrainingArguments
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 
-from tierkeep._rng import Rng
+from tierkeep._state._rng import Rng
 from tierkeep.accelerate._common import State
 from tierkeep.transformers._compat import RunningLoss, unlogged_sums
 

@@ -10,8 +10,8 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep import _advice
-from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._base import _advice
+from tierkeep._job.checkpointer import Checkpointer, driver
 from tierkeep._job.job import of_first_rank
 from tierkeep._job.native import RollbackPoint
 from tierkeep._job.patches import wrapped

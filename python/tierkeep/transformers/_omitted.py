@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from tierkeep._export._kinds import adapters_of, is_transformer
-from tierkeep._torch import _modules, _reach
+from tierkeep._state.models._kinds import adapters_of, is_transformer
+from tierkeep._state.torch import _modules, _reach
 from tierkeep.accelerate._common import State, own
 from tierkeep.torch._training import unwrapped
 from tierkeep.transformers import _reference

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from transformers.trainer import SCHEDULER_NAME, TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from tierkeep._settings._address import run_key
+from tierkeep._base.settings._address import run_key
 from tierkeep.transformers import _extra_checkpoint
 
 logger = logging.getLogger("tierkeep")

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from tierkeep._export._kinds import adapters_of, is_transformer
 from tierkeep._job.patches import replaced, wrapped
-from tierkeep._torch import _modules
+from tierkeep._state.models._kinds import adapters_of, is_transformer
+from tierkeep._state.torch import _modules
 from tierkeep._weights import _matching, _sources, _trees
 from tierkeep._weights._files import Weights
 from tierkeep._weights._view import View

@@ -15,12 +15,12 @@ from typing import Any
 
 import torch
 
-from tierkeep._checkpointer import driver
-from tierkeep._export._kinds import adapters_of, base_of, is_a, source_of
+from tierkeep._job.checkpointer import driver
 from tierkeep._state import _markers, _sharded
+from tierkeep._state.models._compat import was_loaded
+from tierkeep._state.models._kinds import adapters_of, base_of, is_a, source_of
+from tierkeep._state.torch import _modules, _wrappers
 from tierkeep._tierkeep import Found
-from tierkeep._torch import _modules, _wrappers
-from tierkeep._weights._compat import was_loaded
 from tierkeep.accelerate._common import RankState, named
 from tierkeep.errors import InvalidError
 from tierkeep.torch._training import unwrapped

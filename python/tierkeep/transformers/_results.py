@@ -24,7 +24,7 @@ from typing import Any
 from tierkeep._job import launcher, results
 from tierkeep._job.job import of_first_rank
 from tierkeep._job.patches import wrapped
-from tierkeep._rng import Rng
+from tierkeep._state._rng import Rng
 from tierkeep.errors import CheckpointNotFoundError
 from tierkeep.transformers import _best
 from tierkeep.transformers._callback import CheckpointCallback

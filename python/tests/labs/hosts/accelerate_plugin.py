@@ -11,7 +11,7 @@ import pytest
 from accelerate import Accelerator
 
 import tierkeep
-from tierkeep._checkpointer import driver
+from tierkeep._job.checkpointer import driver
 from tierkeep.accelerate import Keeper
 
 

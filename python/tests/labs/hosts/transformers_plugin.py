@@ -13,7 +13,7 @@ from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
 import tierkeep.transformers
-from tierkeep._checkpointer import driver
+from tierkeep._job.checkpointer import driver
 
 
 class Noting(TrainerCallback):

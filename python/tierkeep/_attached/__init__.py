@@ -1,0 +1,1 @@
+"""What `tierkeep run` and `tierkeep.attach` load into a script that does not use tierkeep."""

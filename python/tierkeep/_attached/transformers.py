@@ -1,0 +1,115 @@
+"""`Trainer.train` of Transformers under `tierkeep run`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from tierkeep._base._advice import WayIn
+from tierkeep._base._notes import add_note
+from tierkeep._job import job, launcher
+from tierkeep._job.checkpointer import driver
+from tierkeep._state._script import split_record
+from tierkeep._tierkeep import Found
+from tierkeep.errors import InvalidError
+from tierkeep.transformers._callback import CheckpointCallback
+from tierkeep.transformers._own_checkpoints import OwnCheckpoints, step_of
+from tierkeep.transformers._results import ResultsCallback, beside_own
+
+
+class AttachedCallback(ResultsCallback):
+    """The callback that `tierkeep run` adds."""
+
+    _train_gets_path = False  # It is attached to `Trainer.train`, below any subclass.
+    _is_attached = True
+    _way_in = WayIn.ATTACHED
+
+    def __init__(self, trainer: Any) -> None:
+        super().__init__(**launcher.options(trainer.model))
+
+    def resume_path(self, trainer: Any, requested: Any) -> Any:
+        """What replaces the script's `resume_from_checkpoint`."""
+        # Unless the script resumes from them, those checkpoints may be another experiment's.
+        self._uses_output_dir = bool(requested)
+        named = self._named = None if _wants_newest(trainer, requested) else os.fspath(requested)
+        path = self.newest(trainer, rollback_to=launcher.rollback_to())
+        assert self.ckpt is not None
+        run = driver(self.ckpt)
+        origin = path and f"step {step_of(path)}"
+        if named is not None:
+            # Tools name the last folder in `output_dir` by themselves.
+            is_abandoned = run.goes_back and (path is not None or _is_own(trainer, named))
+            if self._found is None and not is_abandoned:
+                path = requested
+                origin = named
+            if self._found is None:
+                run.sources.begin_with(named)
+            else:
+                self._skip(trainer, named, path, self._found)
+        if trainer.is_world_process_zero():
+            launcher.announce(type(trainer).__name__, origin)
+        return path
+
+    def _skip(self, trainer: Any, named: str, path: str | None, found: Found) -> None:
+        """Raises if the script asks for another checkpoint than `path`, for the first time."""
+        assert self.ckpt is not None
+        run = driver(self.ckpt)
+
+        def is_newest() -> bool:
+            is_own = _is_own(trainer, named)
+            if (is_own and run.goes_back) or named == path:
+                return True
+            beside = OwnCheckpoints(str(Path(named).parent), self._open["destination"])
+            return beside.is_newest(named, found.step, is_in_output_dir=is_own)
+
+        record = split_record(found.tree)[1]
+        try:
+            run.sources.skip("resume_from_checkpoint", named, found.step, record, is_newest)
+        except InvalidError as error:
+            if 0 < (step := step_of(named) or 0) < found.step:
+                add_note(error, f"To go back to it, use `tierkeep run --rollback-to {step}`")
+            raise
+
+    def exit_if_stopped(self) -> None:
+        """After `train`: the tool would take a stopped job's model for finished."""
+        if self.stopped:
+            job.exit_with(self._exit_code)
+
+
+def _is_own(trainer: Any, path: str) -> bool:
+    return Path(path).resolve().parent == Path(trainer.args.output_dir).resolve()
+
+
+def _wants_newest(trainer: Any, requested: Any) -> bool:
+    """Tools pass the last folder in `output_dir`, even if a kill has left it half-written."""
+    if not requested or requested is True:
+        return True
+    is_incomplete = os.path.isdir(requested) and not Path(requested, "trainer_state.json").exists()
+    return is_incomplete and _is_own(trainer, requested)
+
+
+def train(
+    original: Callable[..., Any],
+    trainer: Any,
+    resume_from_checkpoint: Any = None,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
+    """Calls `original` with the callback. After a signal it exits, because the tool would take the
+    model for finished.
+    """
+    callbacks = trainer.callback_handler.callbacks
+    keeper = next((one for one in callbacks if isinstance(one, CheckpointCallback)), None)
+    if keeper is not None and not isinstance(keeper, AttachedCallback):
+        launcher.refuse_rollback("the script's own callback: pass rollback_to= to its newest()")
+        with launcher.training(), beside_own(keeper, trainer):
+            return original(trainer, resume_from_checkpoint, *args, **kwargs)
+    launcher.claim(trainer, continues=False)
+    keeper = keeper or AttachedCallback(trainer)
+    with launcher.training():
+        path = keeper.resume_path(trainer, resume_from_checkpoint)
+        result = original(trainer, path, *args, **kwargs)
+        keeper.exit_if_stopped()
+    return result

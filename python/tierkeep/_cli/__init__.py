@@ -1,0 +1,1 @@
+"""The parts of the command `tierkeep` that are written in Python."""

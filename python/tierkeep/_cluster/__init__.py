@@ -1,0 +1,1 @@
+"""The other processes of a job: its ranks (`ranks/`) and its nodes (`nodes/`)."""

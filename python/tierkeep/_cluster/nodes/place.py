@@ -1,0 +1,157 @@
+"""Where one rank runs: its node, the run's folders there, and the node's agent."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import tempfile
+import uuid
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+from tierkeep._base.settings._address import is_url
+from tierkeep._tierkeep import agent_peers, folder_of, node_facts, settings_for
+
+#: "lone" and "mesh" are installed agents, without and with gossip. "unknown" is one that is named
+#: but not there yet, or refuses this rank. "job": the user wants the job's own.
+AgentKind = Literal["off", "none", "lone", "mesh", "unknown", "job"]
+
+#: A file in the run's folder if its jobs start their own agents. It has a random id of the folder.
+MARKER = "_job_agents"
+#: How that id begins if all nodes share the folder. The core knows this too (`config/job.rs`).
+SHARED = "shared-"
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    #: The run's folder, or its URL if it has no disk.
+    path: str
+    bucket: str | None
+    #: The folder with the run's records, which is in RAM if it has no disk.
+    home: str
+    ram_root: str
+    agent_dir: str
+    host: str
+    #: Equal for ranks that share their RAM tier.
+    node: str
+    saves: bool
+    is_writable: bool
+    #: The disk is read-only or failing, and the bucket can take its place.
+    needs_bucket: bool
+    wants_replicas: bool
+    #: The user has set `replicas=0`.
+    declines_replicas: bool
+    agent: AgentKind
+    #: The name of an agent that gossips and, on rank 0, those of all that it knows.
+    agent_names: list[str]
+    has_token: bool
+    #: The run's last start here had installed agents that gossip.
+    had_installed: bool
+    folder_id: str | None
+    wait_s: float
+    lock_wait_s: float
+
+    @classmethod
+    def look(cls, path: str, given: dict[str, Any], requested_agent: str | None) -> Place:
+        """`given` are the rank's settings, and `requested_agent` is what the user has said about
+        agents.
+        """
+        settings, facts = settings_for(path, given), node_facts(path, given)
+        socket, host = settings["agent"], os.uname().nodename
+        names = None if socket is None else agent_peers(socket, settings["rank"] == 0)
+        kind: AgentKind = "unknown" if names is None else "mesh" if names else "lone"
+        if socket is None:
+            kind = (
+                "off" if requested_agent == "off" else "job" if requested_agent == "job" else "none"
+            )
+        ram = facts["ram_root"]
+        boot = read(Path("/proc/sys/kernel/random/boot_id"))
+        return cls(
+            path=os.fsdecode(settings["destination"]),
+            bucket=settings.get("object"),
+            host=host,
+            node=f"{host} {boot} {nearest(Path(ram)).stat().st_dev} {ram}",
+            saves=settings["rank"] in settings["savers"],
+            is_writable=os.access(nearest(Path(facts["home"])), os.W_OK)
+            and not _is_unreadable(Path(facts["home"], MARKER)),
+            needs_bucket="object" in settings
+            and not is_url(path)
+            and _is_broken(Path(facts["home"])),
+            wants_replicas=bool(settings["replicas"]) or settings["redundancy"] != "copies",
+            declines_replicas=settings["replicas"] == 0,
+            agent=kind,
+            agent_names=names or [],
+            folder_id=read(Path(facts["home"], MARKER)),
+            **facts,
+        )
+
+    @property
+    def has_disk(self) -> bool:
+        return not is_url(self.path)
+
+    @property
+    def is_marked_as_shared(self) -> bool:
+        """The run has had agents of its own, but can be resumed without them."""
+        return (self.folder_id or "").startswith(SHARED)
+
+    @property
+    def bucket_folder(self) -> str | None:
+        """The folder of a file:// URL."""
+        return folder_of(self.bucket or "")
+
+    def mark(self, folder_id: str | None) -> None:
+        """Notes that the run uses its own agents or, with None, installed ones."""
+        marker = Path(self.home, MARKER)
+        with contextlib.suppress(OSError):  # The job goes on without a broken disk.
+            if folder_id is None:
+                marker.unlink(missing_ok=True)
+                return
+            is_outdated = self.is_marked_as_shared and not folder_id.startswith(SHARED)
+            if is_outdated or not read(marker):
+                replace(marker, folder_id)
+
+
+def nearest(path: Path) -> Path:
+    """`path`, or the nearest folder above it that exists."""
+    return next(folder for folder in (path, *path.parents) if os.path.isdir(folder))
+
+
+def _is_unreadable(file: Path) -> bool:
+    try:
+        file.read_bytes()
+    except OSError as error:
+        return error.errno == errno.EIO
+    return False
+
+
+def _is_broken(home: Path) -> bool:
+    try:
+        with contextlib.suppress(FileNotFoundError):
+            home.stat()
+        tempfile.TemporaryFile(dir=nearest(home)).close()
+    except OSError as error:
+        return error.errno in (errno.EIO, errno.EROFS)
+    return False
+
+
+def read(path: Path) -> str | None:
+    """The text of a file, if it can be read."""
+    try:
+        return path.read_text(errors="replace").strip()
+    except OSError:
+        return None
+
+
+def replace(path: Path, text: str) -> None:
+    """Writes a file so that a reader finds the old text or the new one."""
+    staged = path.with_name(f".{path.name}.{uuid.uuid4().hex}")
+    try:
+        with staged.open("w") as file:
+            file.write(text)
+            file.flush()
+            os.fsync(file.fileno())
+        staged.replace(path)
+    finally:
+        staged.unlink(missing_ok=True)

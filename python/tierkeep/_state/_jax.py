@@ -1,0 +1,456 @@
+"""Arrays and pytrees of JAX.
+
+This module never imports jax: a script that has such an array has imported it.
+
+JAX arrays are immutable. So a save takes a view of an array's memory, and the runtime does not
+reuse this memory while the view lives. If the script donates the array to a function, the
+function gets a copy (XLA drops the donation). So the copy of the state may run in the
+background, and nobody has to wait for it. A donation on an accelerator cannot be delayed in this
+way, so those arrays are copied into the slot before `save` returns (`download`). If several
+processes hold such an array, only the one that stores it fetches it, so nobody compares the copies.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import contextvars
+import ctypes
+import functools
+import itertools
+import math
+import os
+import sys
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from concurrent import futures
+from typing import Any
+
+from tierkeep._base.settings._versions import module_if_has
+from tierkeep._state import _copy_check, _types
+from tierkeep._state._sharded import Box, Sharded
+from tierkeep.errors import InvalidError
+
+Offset = tuple[int, ...]
+
+# The shards on their way to a slot take this much host memory, or one shard for each device.
+_WINDOW_BYTES = 1 << 30
+
+# A restore never deletes smaller arrays. Counters and keys often have other users.
+_FREED_BYTES_MIN = 16 << 10
+
+_ALIGNMENT = 64
+_ALIGNED_BYTES_MIN = 4 << 20
+
+#: Maps the `id` of each live array that was saved to a number that no other array gets.
+_serials: dict[int, int] = {}
+_next_serial = itertools.count(1)
+
+_after_training: contextvars.ContextVar[Callable[[], None]] = contextvars.ContextVar("callback")
+
+
+def if_imported() -> Any:
+    """jax, if the script has imported it."""
+    return module_if_has("jax", "Array", "ShapeDtypeStruct", "tree_util")
+
+
+def is_array(value: Any) -> bool:
+    """Whether `value` is an array of JAX, or the abstract form of one."""
+    jax = if_imported()
+    return jax is not None and isinstance(value, jax.Array | jax.ShapeDtypeStruct)
+
+
+def is_key(value: Any) -> bool:
+    """Whether `value` is an array of typed random keys."""
+    jax = if_imported()
+    return is_array(value) and bool(jax.dtypes.issubdtype(value.dtype, jax.dtypes.prng_key))
+
+
+def has_accelerator() -> bool:
+    """Whether JAX's default devices have memory of their own."""
+    return bool(if_imported().default_backend() != "cpu")
+
+
+def _is_on_cpu(array: Any) -> bool:
+    return bool(next(iter(array.sharding.device_set)).platform == "cpu")
+
+
+class Shard:
+    """A shard whose bytes the walk over the state has not fetched."""
+
+    _version = 0
+
+    def __init__(self, data: Any, device: str | None) -> None:
+        self.data, self.device = data, device
+
+    def form(self) -> tuple[str, tuple[int, ...], int, str | None]:
+        """The dtype, the shape, a number that tied shards share, and the device."""
+        data = self.data
+        identity = data.unsafe_buffer_pointer() if _is_on_cpu(data) else id(data)
+        return data.dtype.name, data.shape, identity, self.device
+
+    def data_ptr(self) -> int:
+        """Shows a second save of a step whether the weights were replaced. Counters and keys are
+        ignored, because they are often new objects with the same values.
+        """
+        if not self.data.ndim or self.data.dtype.kind in "biu":
+            return 0
+        if (key := id(self.data)) not in _serials:
+            weakref.finalize(self.data, _serials.pop, key, None).atexit = False
+            _serials[key] = next(_next_serial)
+        return _serials[key]
+
+
+@contextlib.contextmanager
+def after_training(callback: Callable[[], None]) -> Iterator[None]:
+    """In this block, `look` waits for an array that is still being computed, and calls back."""
+    token = _after_training.set(callback)
+    try:
+        yield
+    finally:
+        _after_training.reset(token)
+
+
+def look(array: Any, sizes_only: bool = False, defers: bool = False) -> Any:
+    """What this process holds of an array. This is a numpy array if the process holds all of it and
+    no other process holds any; else `Sharded`. None for typed keys, which are stored as their data.
+    A `Shard` replaces each numpy array with `sizes_only`, and on an accelerator with `defers`.
+
+    Raises:
+        InvalidError: the array has no values (it is traced, or was donated).
+    """
+    jax = if_imported()
+    if isinstance(array, jax.core.Tracer):
+        raise InvalidError("a traced array has no values yet: save outside of jit")
+    if array.is_deleted():
+        raise InvalidError("its memory was donated to a function: save before that call")
+    if is_key(array):
+        return None
+    if (callback := _after_training.get(None)) and not array.is_ready():
+        array.block_until_ready()
+        callback()
+    is_unsharded, ranks, holders = _layout(array.sharding, tuple(array.shape))
+    shards = {_offset(shard.index): shard for shard in array.addressable_shards}
+    local = _host
+    if sizes_only or (defers and not _is_on_cpu(array)):
+        local = functools.partial(Shard, device=None if sizes_only else "jax")
+    if is_unsharded and len(ranks) == 1:
+        return local(next(iter(shards.values())).data)
+    boxes = [
+        Box(offset, local(shard.data), holders[offset])
+        for offset, shard in sorted(shards.items())
+        if shard.data.size > 0
+    ]
+    return Sharded(tuple(array.shape), tuple(boxes), ranks, None)
+
+
+def _host(data: Any) -> Any:
+    """The memory of `data`, or a copy on the host if `data` is on another device."""
+    return sys.modules["numpy"].asarray(data)
+
+
+def download(shards: Sequence[tuple[Shard, int]]) -> None:
+    """Copies each shard to its address. All devices send at the same time."""
+    devices = if_imported().local_device_count()
+    running: collections.deque[tuple[futures.Future[None], int]] = collections.deque()
+    held, threads = 0, max(8, min(4 * devices, len(os.sched_getaffinity(0)) // 2))
+    with futures.ThreadPoolExecutor(threads, "tierkeep-download") as pool:
+        for shard, address in shards:
+            held += (size := shard.data.nbytes)
+            while held > _WINDOW_BYTES and len(running) >= devices:
+                running[0][0].result()
+                held -= running.popleft()[1]
+            data = _start_transfer(shard.data)
+            try:
+                running.append((pool.submit(_store, data, address), size))
+            except RuntimeError:  # The interpreter is exiting, as in an `atexit` handler.
+                _store(data, address)
+        for future, _ in running:
+            future.result()
+
+
+def wrong_download(shards: Sequence[tuple[Shard, int]]) -> Any:
+    """Fetches some of the shards again. Returns one that differs from the bytes at its address."""
+    for index in _copy_check.chosen_shards([shard.data for shard, _ in shards], 64, 1 / 16):
+        data, address = shards[index][0].data, shards[index][1]
+        memory = (ctypes.c_char * data.nbytes).from_address(address)
+        if _copy_check.of_array(sys.modules["numpy"].frombuffer(memory, data.dtype)) != _samples(
+            data
+        ):
+            return data
+    return None
+
+
+def check_upload(made: Any, offset: Offset, expected: bytes) -> None:
+    """Raises `WrongCopyError` unless the shard of `made` at `offset` has these samples."""
+    for shard in made.addressable_shards:
+        # A weak type has been through a conversion, which may change the bits of a NaN.
+        if (
+            _offset(shard.index) == offset
+            and not made.weak_type
+            and _samples(shard.data) != expected
+        ):
+            raise _copy_check.wrong_copy("to", shard.data)
+
+
+def _samples(data: Any) -> bytes:
+    return _copy_check.of_array(if_imported().device_get(_alias(data)))
+
+
+def _alias(data: Any) -> Any:
+    """A second object for the same device memory. JAX keeps a host copy as long as its object."""
+    return if_imported().make_array_from_single_device_arrays(data.shape, data.sharding, [data])
+
+
+def _start_transfer(data: Any) -> Any:
+    alias = _alias(data)
+    alias.copy_to_host_async()
+    return alias
+
+
+def _store(data: Any, address: int) -> None:
+    values = sys.modules["numpy"].ascontiguousarray(_host(data))
+    ctypes.memmove(address, values.ctypes.data, values.nbytes)
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def _layout(
+    sharding: Any, shape: tuple[int, ...]
+) -> tuple[bool, tuple[int, ...], dict[Offset, tuple[int, ...]]]:
+    """(whether each box is the whole array, processes that hold some of it, holders
+    of each box).
+    """
+    holders: dict[Offset, set[int]] = {}
+    is_unsharded = True
+    for device, index in sharding.devices_indices_map(shape).items():
+        holders.setdefault(_offset(index), set()).add(device.process_index)
+        is_unsharded = is_unsharded and _size(index, shape) == shape
+    ranks = sorted(set().union(*holders.values()))
+    return is_unsharded, tuple(ranks), {at: tuple(sorted(who)) for at, who in holders.items()}
+
+
+def _offset(index: tuple[slice, ...]) -> Offset:
+    return tuple(part.start or 0 for part in index)
+
+
+def _size(index: tuple[slice, ...], shape: tuple[int, ...]) -> tuple[int, ...]:
+    return tuple(len(range(*part.indices(size))) for part, size in zip(index, shape, strict=True))
+
+
+# -- restoring -------------------------------------------------------------------------------
+
+
+def targets(live: Any, is_weak: bool = False) -> tuple[dict[Offset, Any], Callable[[], Any]]:
+    """Memory for the boxes that this process holds of an array like `live` (which may be abstract),
+    by offset, and a function that makes the array and releases this memory.
+    """
+    jax = if_imported()
+    shape, dtype = tuple(live.shape), live.dtype
+    sharding, default = live.sharding, jax.sharding.SingleDeviceSharding(jax.local_devices()[0])
+    if isinstance(getattr(sharding, "mesh", None), jax.sharding.AbstractMesh):  # From `eval_shape`.
+        if sharding.mesh.empty:
+            sharding = None
+        elif (sharding := _on_current_mesh(sharding)) is None:
+            raise InvalidError(
+                "an abstract array has no devices: restore inside jax.set_mesh(mesh)"
+            )
+    sharding = sharding or default
+    # An array that is not committed to its device can be used together with arrays on any mesh.
+    is_free = sharding == default and not getattr(live, "committed", False)
+    if not is_free and _would_truncate(dtype):
+        raise InvalidError(f"JAX would truncate an array of {dtype}: turn on jax_enable_x64")
+    boxes: dict[Offset, Any] = {}
+    devices = []
+    for device, index in sharding.addressable_devices_indices_map(shape).items():
+        offset = _offset(index)
+        if offset not in boxes:
+            boxes[offset] = _aligned(_size(index, shape), dtype)
+        devices.append((device, offset))
+
+    @functools.cache
+    def make() -> Any:
+        if is_free:
+            return array(boxes.pop((0,) * len(shape)), is_weak)
+        on = functools.partial(jax.sharding.SingleDeviceSharding, memory_kind=sharding.memory_kind)
+        parts = [jax.device_put(boxes[offset], on(device)) for device, offset in devices]
+        boxes.clear()
+        made = jax.make_array_from_single_device_arrays(shape, sharding, parts)
+        return _weak(made) if is_weak else made
+
+    return boxes, make
+
+
+def _aligned(shape: tuple[int, ...], dtype: Any) -> Any:
+    """An empty numpy array. If it is large, a CPU device can take it over without a copy."""
+    numpy = sys.modules["numpy"]
+    size = math.prod(shape) * dtype.itemsize
+    if size < _ALIGNED_BYTES_MIN:
+        return numpy.empty(shape, dtype)
+    memory = numpy.empty(size + _ALIGNMENT, numpy.uint8)
+    start = -memory.ctypes.data % _ALIGNMENT
+    return memory[start : start + size].view(dtype).reshape(shape)
+
+
+def has_room_for(arrays: Sequence[Any]) -> bool:
+    """Whether the devices can also hold new arrays like these. True if they do not report it."""
+    needed: collections.Counter[Any] = collections.Counter()
+    for one in filter(_is_in_device_memory, arrays):
+        size = math.prod(one.sharding.shard_shape(one.shape)) * one.dtype.itemsize
+        needed.update(dict.fromkeys(one.sharding.addressable_devices, size))
+    return all(size <= _free_bytes(device) for device, size in needed.items())
+
+
+def _free_bytes(device: Any) -> float:
+    stats = device.memory_stats() or {}
+    return float(stats.get("bytes_limit") or math.inf) - int(stats.get("bytes_in_use", 0))
+
+
+def _is_in_device_memory(array: Any) -> bool:
+    return isinstance(array, if_imported().Array) and "host" not in str(array.sharding.memory_kind)
+
+
+def is_worth_freeing(array: Any) -> bool:
+    """Whether deleting `array` makes room on its devices."""
+    return (
+        _is_in_device_memory(array) and array.nbytes >= _FREED_BYTES_MIN and not is_deleted(array)
+    )
+
+
+def buffers(value: Any) -> set[Any]:
+    """Identifies the memory of an array. Two arrays may share it, as after `jax.device_put`."""
+    if not _is_in_device_memory(value) or is_deleted(value):
+        return set()
+    try:
+        return {(it.device, it.data.unsafe_buffer_pointer()) for it in value.addressable_shards}
+    except RuntimeError:  # Not every backend has addresses.
+        return {id(value)}
+
+
+def is_deleted(value: Any) -> bool:
+    """Whether `value` is an array of JAX whose memory was freed."""
+    return is_array(value) and isinstance(value, if_imported().Array) and bool(value.is_deleted())
+
+
+def array(memory: Any, is_weak: bool = False) -> Any:
+    """An uncommitted array with the values in `memory`, which nobody may change after this.
+    It stays an array of numpy if JAX would truncate it.
+    """
+    if _would_truncate(memory.dtype):
+        return memory
+    made = if_imported().numpy.asarray(memory)
+    return _weak(made) if is_weak else made
+
+
+def abstract(like: Any, dtype: str, shape: tuple[int, ...]) -> Any:
+    """An abstract array with the sharding of `like`. `dtype` is a name of safetensors."""
+    jax, name = if_imported(), {**_types.NUMPY_DTYPES, **_types.ML_DTYPES}[dtype]
+    return jax.ShapeDtypeStruct(shape, jax.numpy.dtype(name), sharding=like.sharding)
+
+
+def _would_truncate(dtype: Any) -> bool:
+    return bool(if_imported().dtypes.canonicalize_dtype(dtype) != dtype)
+
+
+def _weak(strong: Any) -> Any:
+    """The same array with a weak type, such as JAX gives to the numbers of Python."""
+    # JAX has no public function for this.
+    convert = sys.modules["jax._src.lax.lax"]._convert_element_type  # noqa: SLF001
+    return convert(strong, strong.dtype, weak_type=True)
+
+
+def dtype_name(live: Any) -> str:
+    """The name of the array's dtype in safetensors."""
+    tables = (_types.NUMPY_DTYPES, _types.ML_DTYPES)
+    name = str(live.dtype)
+    return next((known for table in tables for known, of in table.items() if of == name), name)
+
+
+# -- trees -----------------------------------------------------------------------------------
+
+
+def is_node(value: Any) -> bool:
+    """Whether `value` is a node of a pytree, and not a leaf."""
+    jax = if_imported()
+    return jax is not None and not jax.tree_util.all_leaves([value])
+
+
+def children(node: Any) -> list[tuple[Any, Any]] | None:
+    """The (key, child) pairs of a pytree node; None if `node` is a leaf."""
+    if not is_node(node):
+        return None
+    flat, _ = if_imported().tree_util.tree_flatten_with_path(node, is_leaf=lambda x: x is not node)
+    return [(path_key(path[0]), child) for path, child in flat]
+
+
+def key_impl(key: Any) -> str:
+    """The name of the generator of a typed key, which may be abstract."""
+    jax = if_imported()
+    if not isinstance(key, jax.ShapeDtypeStruct):
+        return str(jax.random.key_impl(key))
+    names = []
+    jax.eval_shape(lambda traced: names.append(key_impl(traced)), key)
+    return names[0]
+
+
+def key_data(key: Any) -> Any:
+    """The integers of a typed key, which may be abstract."""
+    jax = if_imported()
+    if not isinstance(key, jax.ShapeDtypeStruct):
+        return jax.random.key_data(key)
+    data = jax.eval_shape(jax.random.key_data, key)
+    return jax.ShapeDtypeStruct(data.shape, data.dtype, sharding=key.sharding)
+
+
+def node_of(rows: dict[Any, Any]) -> Any:
+    """A registered node with these children. It is stored as any other node with them."""
+    return _node_class()(rows)
+
+
+@functools.cache
+def _node_class() -> Any:
+    trees = if_imported().tree_util
+    cls = type("Node", (dict,), {})
+    trees.register_pytree_with_keys(
+        cls,
+        lambda node: ([(trees.DictKey(key), child) for key, child in node.items()], tuple(node)),
+        lambda keys, values: cls(zip(keys, values, strict=True)),
+    )
+    return cls
+
+
+def are_equal(one: Any, other: Any) -> bool:
+    """Whether two trees have the same values."""
+    jax = if_imported()
+    sides = [[key_data(x) if is_key(x) else x for x in jax.tree.leaves(t)] for t in (one, other)]
+    return len(sides[0]) == len(sides[1]) and all(
+        jax.numpy.array_equal(a, b, equal_nan=True) if hasattr(a, "shape") else a == b
+        for a, b in zip(*sides, strict=True)
+    )
+
+
+def rebuilt(node: Any, values: list[Any]) -> Any:
+    """A copy of `node` with these children."""
+    jax = if_imported()
+    treedef = jax.tree_util.tree_structure(node, is_leaf=lambda x: x is not node)
+    return jax.tree_util.tree_unflatten(treedef, values)
+
+
+def path_key(entry: Any) -> Any:
+    """The key in a state for an entry of a path of JAX."""
+    for name in ("key", "name", "idx"):
+        if hasattr(entry, name):
+            key = getattr(entry, name)
+            return key if isinstance(key, str | int) else str(key)
+    return str(entry)
+
+
+# -- differences between releases ------------------------------------------------------------
+
+
+def _on_current_mesh(sharding: Any) -> Any:
+    """`sharding` on the mesh of `set_mesh`; None if no mesh is set."""
+    module = sys.modules["jax"].sharding
+    get_mesh = getattr(module, "get_mesh", None) or sys.modules["jax._src.mesh"].get_concrete_mesh
+    if (mesh := get_mesh()) is None or mesh.empty:
+        return None
+    return module.NamedSharding(mesh, sharding.spec, memory_kind=sharding.memory_kind)

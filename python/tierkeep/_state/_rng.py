@@ -1,0 +1,238 @@
+"""`Rng`: the state of the random number generators, as an object that a script puts
+into its state.
+"""
+
+from __future__ import annotations
+
+import array
+import contextlib
+import importlib
+import logging
+import random
+import sys
+import zlib
+from typing import Any
+
+from tierkeep._base.settings._versions import module_if_has
+
+logger = logging.getLogger("tierkeep")
+
+# The state of a CUDA generator is its seed, followed by its offset, which is 0 until it is used.
+_OFFSET_BYTES = 8
+
+
+class Rng:
+    """Saves and restores the global random number generators of the process. These are Python's
+    generator and, if the script has imported these libraries, the generators of numpy and torch (on
+    the CPU and on every CUDA device).
+
+    Put an `Rng` into the state, as in `{"model": model, "rng": tierkeep.Rng()}`. tierkeep restores
+    the `Rng` last, because restoring other objects may draw random numbers. An `Rng` does not cover
+    generators that you have created yourself (`torch.Generator`, `numpy.random.Generator`), so add
+    their state separately.
+
+    If you resume with more saving ranks than before, the checkpoint has no generators for the new
+    ranks. Each of them then gets a random sequence of its own, which is derived from the saved
+    generators and from its rank number.
+
+    With `ranks=[0]`, the checkpoint has only the generators of rank 0, so the other ranks resume
+    from those. If your script has passed the same seed to `torch.manual_seed` on ranks 0 and 1,
+    rank 1 gets a copy of rank 0's generators, and applies the CUDA generator's state to its own
+    GPU. If the seeds differ, tierkeep derives a new sequence for rank 1, so that the two ranks
+    still draw different numbers.
+    """
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the current states of the generators."""
+        if module_if_has("numpy", "ndarray"):
+            importlib.import_module("numpy.random")  # numpy imports it only at its first use.
+        return imported_states()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restores the generators, except for CUDA devices that this process lacks. The current
+        device gets the state of the device that was current in the save.
+        """
+        python = state["python"]
+        words = array.array("I")
+        words.frombytes(python["words"])
+        random.setstate((python["version"], tuple(words), python["gauss"]))
+        # Import the library if necessary. Otherwise a generator that the script first uses later
+        # would start anew, unnoticed.
+        if "numpy" in state:
+            importlib.import_module("numpy").random.set_state(state["numpy"])
+        if "torch" in state:
+            torch = importlib.import_module("torch")
+            torch.set_rng_state(state["torch"].cpu())
+            self._load_cuda(torch, state.get("cuda", []), state.get("cuda_device"))
+
+    def load_for_rank(self, state: dict[str, Any], rank: int) -> None:
+        """Seeds the generators of a rank that has no state in the checkpoint. The seed comes from
+        another rank's state and from the number of this rank. So it is the same at each restore,
+        and no two ranks get the same numbers.
+        """
+        import hashlib  # Only here: it loads OpenSSL, 3 MB that an agent does not need.
+
+        known = hashlib.blake2b(state["python"]["words"], key=rank.to_bytes(8, "little"))
+        if "torch" in state:
+            known.update(state["torch"].numpy().tobytes())
+        seed = int.from_bytes(known.digest()[:8], "little")
+        random.seed(seed)
+        if "numpy" in state:
+            halves = [seed & 0xFFFFFFFF, seed >> 32]
+            importlib.import_module("numpy").random.seed(halves)
+        if "torch" in state:
+            # This also seeds the CUDA devices.
+            importlib.import_module("torch").manual_seed(seed)
+
+    @staticmethod
+    def has_other_seed(state: dict[str, Any]) -> bool:
+        """Whether the script has seeded torch otherwise than on the rank that saved `state`."""
+        torch = module_if_has("torch", "get_rng_state", "cuda")
+        if torch is None or "torch" not in state:
+            return False
+        saved = torch.Generator()
+        saved.set_state(state["torch"].cpu())
+        return bool(saved.initial_seed() != torch.initial_seed())
+
+    @staticmethod
+    def _load_cuda(torch: Any, states: list[Any], saved_device: int | None) -> None:
+        if not states:
+            return
+        devices = torch.cuda.device_count()
+        if devices < len(states):
+            # A job with fewer devices in each process may go on: it is no
+            # longer the same job anyway.
+            logger.info(
+                "random numbers of %d CUDA devices were saved, this process has %d: restore leaves "
+                "out those of the other devices",
+                len(states),
+                devices,
+            )
+        by_device = dict(enumerate(states[:devices]))
+        if saved_device is not None and (current := _current_device(torch)) is not None:
+            by_device[current] = states[saved_device]
+        if not torch.cuda.is_initialized() and torch.cuda.is_available():
+            # Or torch would queue these states, and apply the script's earlier seed after them.
+            with contextlib.suppress(RuntimeError):  # The script cannot use CUDA either.
+                torch.cuda.init()
+        for device, state in by_device.items():
+            torch.cuda.set_rng_state(state.cpu(), device)
+
+    def __repr__(self) -> str:
+        return "Rng()"
+
+
+def imported_states() -> dict[str, Any]:
+    """The states of the global generators that exist now."""
+    version, words, gauss = random.getstate()
+    # 625 words of 32 bits. As bytes they take a tenth of the space of a list of ints.
+    packed = array.array("I", words).tobytes()
+    state: dict[str, Any] = {"python": {"version": version, "words": packed, "gauss": gauss}}
+    if module_if_has("numpy.random", "get_state"):
+        state["numpy"] = sys.modules["numpy"].random.get_state(legacy=False)
+    torch = module_if_has("torch", "get_rng_state", "cuda")
+    if torch is not None:
+        state["torch"] = torch.get_rng_state()
+        if torch.cuda.is_initialized():
+            state["cuda"] = torch.cuda.get_rng_state_all()
+            state["cuda_device"] = _current_device(torch)
+    return state
+
+
+def is_generator(value: Any) -> bool:
+    """Whether `value` is a random number generator of Python, NumPy or PyTorch."""
+    kinds = [random.Random]
+    if torch := module_if_has("torch", "Generator"):
+        kinds.append(torch.Generator)
+    if of_numpy := module_if_has("numpy.random", "Generator"):
+        kinds += [of_numpy.Generator, of_numpy.RandomState]
+    return type(value) in kinds
+
+
+def for_other_rank(state: dict[str, Any]) -> dict[str, Any]:
+    """Adapts the state of an `Rng` for a rank that did not save it.
+
+    A process has a generator for each visible CUDA device, but only those of its own devices
+    advance. This rank uses other devices than the rank that saved, and need not have made one of
+    them current. So the unused generators get the position of the used ones.
+    """
+    saved = state.get("cuda", [])
+    used = [one for one in saved if _as_bytes(one)[-_OFFSET_BYTES:].any()]
+    if not used:
+        return state
+    torch = sys.modules["torch"]
+    states = [
+        one if any(one is other for other in used) else used[device % len(used)]
+        for device, one in enumerate(saved)
+    ]
+    states += [used[device % len(used)] for device in range(len(saved), torch.cuda.device_count())]
+    saved_device, current = state.get("cuda_device"), _current_device(torch)
+    if saved_device is not None and current is not None:
+        states[current] = states[saved_device]
+    if torch.cuda.is_initialized():
+        # The script may have given each rank its own seed with `torch.cuda.manual_seed`.
+        for device, live in enumerate(torch.cuda.get_rng_state_all()):
+            seed, offset = (
+                _as_bytes(live)[:-_OFFSET_BYTES],
+                _as_bytes(states[device])[-_OFFSET_BYTES:],
+            )
+            states[device] = torch.cat([seed, offset]).view(live.dtype)
+    return {**state, "cuda": states, "cuda_device": None}
+
+
+def _as_bytes(state: Any) -> Any:
+    return state.view(sys.modules["torch"].uint8)
+
+
+def _current_device(torch: Any) -> int | None:
+    """The current CUDA device; None if there is none. Does not initialise CUDA."""
+    if not torch.cuda.is_initialized():
+        return None
+    try:
+        return int(torch.cuda.current_device())
+    except (RuntimeError, AttributeError):  # No driver, or a build of torch without CUDA.
+        return None
+
+
+def checksums() -> dict[str, int]:
+    """A checksum of each global generator that does not reveal its seed, by its module."""
+    found = {"random": zlib.crc32(array.array("I", random.getstate()[1]))}
+    if module_if_has("numpy.random", "get_state"):
+        state = sys.modules["numpy"].random.get_state(legacy=False)["state"]
+        found["numpy.random"] = zlib.crc32(state["key"] if "key" in state else repr(state).encode())
+    elif module_if_has("numpy", "ndarray"):
+        # It will get a random seed when it is imported, which takes 15 ms.
+        found["numpy.random"] = random.SystemRandom().getrandbits(32)
+    return found
+
+
+def positions(seeds: dict[str, int]) -> dict[str, tuple[int, int]]:
+    """Checksums of the seed and of the present state of each global generator. `seeds` are the
+    `checksums` from before the training.
+    """
+    states = imported_states()
+    found = {}
+    if "random" in seeds:
+        found["python"] = (seeds["random"], zlib.crc32(states["python"]["words"]))
+    if "numpy.random" in seeds and "numpy" in states:
+        numbers = states["numpy"]["state"].values()
+        data = repr([one.tolist() if hasattr(one, "tolist") else one for one in numbers])
+        found["numpy"] = (seeds["numpy.random"], zlib.crc32(data.encode()))
+    if "torch" in states:
+        seed = sys.modules["torch"].initial_seed()
+        found["torch"] = (seed, zlib.crc32(bytes(states["torch"].tolist())))
+    if cuda := [bytes(_as_bytes(one).tolist()) for one in states.get("cuda", [])]:
+        # Ranks use different devices, so the generator that has advanced most stands for all.
+        used = max(cuda, key=lambda one: int.from_bytes(one[-_OFFSET_BYTES:], "little"))
+        found["cuda"] = (zlib.crc32(used[:-_OFFSET_BYTES]), zlib.crc32(used))
+    return found
+
+
+def separate(rank: int, own: dict[str, int], saved: dict[str, int]) -> None:
+    """Called after a restore of another rank's state. Gives new seeds to the generators that began
+    differently on the two ranks. `own` and `saved` are their `checksums` from before the training.
+    """
+    for name, now in checksums().items():
+        if name in own and own[name] not in (now, saved.get(name, own[name])):
+            module = importlib.import_module(name)
+            module.seed(zlib.crc32(f"{rank} {module.random()}".encode()))
