@@ -1,4 +1,4 @@
-"""Imitates an outage on one rank. `nodes/test_network_folders.py` has real ones, and needs root."""
+"""Imitates an outage on one rank. `cluster/test_network_folders.py` has real ones."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Exports of the states that the torchtitan adapter saves. DCP's own save gives the answers.
 
-`attach/test_pretraining_export.py` has the real trainer.
+`attached/test_pretraining_export.py` has the real trainer.
 """
 
 import collections
