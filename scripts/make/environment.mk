@@ -21,7 +21,7 @@ torch: $(BASE)
 $(TOOLS): $(CONSTRAINTS)
 	@scripts/make-venv.sh $(VENV) $(PYTHON)
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check $(addprefix --constraint ,$(CONSTRAINTS)) \
-		uv ruff maturin
+		uv ruff maturin import-linter
 	@touch $@
 
 # The imports store the bytecode while Rust compiles. Otherwise each rank and each worker would make its own.

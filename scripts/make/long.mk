@@ -115,7 +115,7 @@ test-machines: $(SETUP) machine-tools wheel
 test-hosts: $(SYSTEM) wheel
 	$(BIN)/python python/tests/labs/hosts/run.py $(HOSTS)
 
-TOOL_TESTS := python/tests/attach/test_attach_tools.py python/tests/nodes/test_ray.py
+TOOL_TESTS := python/tests/attached/test_attach_tools.py python/tests/cluster/test_ray.py
 
 test-tools: $(SETUP) develop lab-tools
 	@$(INSTALL_TOOLS) llamafactory trl ray

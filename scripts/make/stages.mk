@@ -21,7 +21,7 @@ lint: $(TOOLS)
 	$(CARGO) test --quiet --locked --package tierkeep-tidy
 	$(BIN)/ruff format --quiet --check --config python/pyproject.toml $(PYTHON_PATHS)
 	$(BIN)/ruff check --quiet --config python/pyproject.toml $(PYTHON_PATHS)
-	$(BIN)/python scripts/imports.py
+	cd python && PYTHONPATH=. $(abspath $(BIN))/lint-imports --no-cache --no-logo
 	$(BIN)/python scripts/private_names.py
 
 build: compile setup develop

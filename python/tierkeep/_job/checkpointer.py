@@ -36,6 +36,7 @@ from tierkeep._cluster.ranks import identity
 from tierkeep._job import launcher
 from tierkeep._job.loop.loop import Limit, Loop
 from tierkeep._job.loop.options import check_options
+from tierkeep._job.parts import Parts
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._rename import Rename
@@ -375,6 +376,7 @@ class Checkpointer:
         self._saves = Saves(accepts_skips=policy.busy == "skip")
         self._restorer = Restorer(session, self._saves, fresh, origin, old, resume_step)
         self._saver = Saver(session, self._restorer, self._saves, policy, self._publisher)
+        self._parts = Parts(session, self._restorer, self._saver)
         self._driver = Driver(session, self._restorer, self._saver)
         session.callbacks.append(disk_failures(weakref.ref(self._saves)))
         _atexit.remember(self, session, self._saver)

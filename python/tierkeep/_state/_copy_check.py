@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import collections
 import logging
+import math
 import sys
 from collections.abc import Sequence
 from typing import Any
 
-from tierkeep._state._samples import COUNT, steps
 from tierkeep.errors import BugError
 
 logger = logging.getLogger("tierkeep")
+
+#: The number of sampled elements of each tensor.
+COUNT = 32
 
 # `cat` has kernels for integers, and neither it nor autocast changes their bits.
 _INTEGERS = {1: "uint8", 2: "int16", 4: "int32", 8: "int64"}
@@ -166,3 +169,15 @@ def chosen_shards(shards: Sequence[Any], count: int, share: float) -> list[int]:
 def of_array(values: Any) -> bytes:
     """Samples of a numpy array."""
     return bytes(values.reshape(-1)[:: max(1, values.size // COUNT)].tobytes())
+
+
+def steps(tensor: Any) -> tuple[int, int]:
+    """The distance between two samples in elements: in the tensor's memory, and in its copy."""
+    if tensor.is_contiguous():
+        step = (tensor.numel() - 1) // (COUNT - 1)
+        return step, step
+    diagonal = list(enumerate((size - 1) // (COUNT - 1) for size in tensor.shape))
+    return (
+        sum(step * tensor.stride(dim) for dim, step in diagonal),
+        sum(step * math.prod(tensor.shape[dim + 1 :]) for dim, step in diagonal),
+    )

@@ -18,14 +18,14 @@ import types
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from tierkeep import _tierkeep
 from tierkeep._base.settings._versions import module_if_has
 from tierkeep._state import _markers
+from tierkeep._tierkeep import ml_dtypes, numpy_dtypes, torch_dtypes
 from tierkeep.errors import InvalidError, UnavailableError
 
-TORCH_DTYPES: dict[str, str] = _tierkeep.torch_dtypes()
-NUMPY_DTYPES: dict[str, str] = _tierkeep.numpy_dtypes()
-ML_DTYPES: dict[str, str] = _tierkeep.ml_dtypes()
+TORCH_DTYPES: dict[str, str] = torch_dtypes()
+NUMPY_DTYPES: dict[str, str] = numpy_dtypes()
+ML_DTYPES: dict[str, str] = ml_dtypes()
 
 
 class Missing(enum.Enum):

@@ -13,8 +13,8 @@ import types
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from tierkeep import _tierkeep
 from tierkeep._state import _omegaconf, _tree, _types
+from tierkeep._tierkeep import encode_tree
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -127,7 +127,7 @@ def _refusal(value: Any, allow_pickle: Collection[str]) -> str | None:
     if _tree.is_object(value):
         return "it has a state_dict of its own (save_hyperparameters(ignore=...) leaves it out)"
     try:
-        _tierkeep.encode_tree({"value": value}, set(allow_pickle))
+        encode_tree({"value": value}, set(allow_pickle))
     except InvalidError as error:
         return str(error)
     return None

@@ -27,9 +27,10 @@ import threading
 from pathlib import Path
 from typing import IO, Any
 
-from tierkeep import _tierkeep
 from tierkeep._cluster.nodes.place import Place, read, replace
 from tierkeep._cluster.ranks.store import until
+from tierkeep._tierkeep import __file__ as _EXTENSION
+from tierkeep._tierkeep import agent_peers
 from tierkeep.errors import FencedError, InvalidError, UnavailableError
 
 logger = logging.getLogger("tierkeep")
@@ -61,7 +62,7 @@ def fingerprint(ram_bytes_max: int | None) -> str:
     """Differs if an agent that started now would behave differently, as with new credentials."""
     prefixes = ("AWS_", "GOOGLE_", "AZURE_", "TIERKEEP_")
     variables = sorted(item for item in os.environ.items() if item[0].startswith(prefixes))
-    built = os.stat(_tierkeep.__file__).st_mtime_ns
+    built = os.stat(_EXTENSION).st_mtime_ns
     return hashlib.sha256(ascii((variables, built, ram_bytes_max)).encode()).hexdigest()
 
 
@@ -142,7 +143,7 @@ class JobAgent:
 
     def peers(self) -> list[str]:
         """The live agents that this one knows. Empty if it does not answer."""
-        return _tierkeep.agent_peers(self.socket, True) or []
+        return agent_peers(self.socket, True) or []
 
     def started_with(self) -> dict[str, Any] | None:
         """The `identity` that an earlier trainer has given to `configure`, if its agent answers."""
@@ -181,7 +182,7 @@ class JobAgent:
         with self._starting:
             if self._released.is_set() or self._is_alive():
                 return
-            python = [sys.executable, "-S", "-c", _PROGRAM, _tierkeep.__file__]
+            python = [sys.executable, "-S", "-c", _PROGRAM, _EXTENSION]
             env = {"TIERKEEP_LOG": "warn", **os.environ, "PYTHONSAFEPATH": "1"}
             env.pop("_TIERKEEP_ATTACH", None)
             env.pop("_TIERKEEP_START", None)  # `tierkeep run` ends the processes that have it.

@@ -16,7 +16,6 @@ import dataclasses
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from tierkeep import _tierkeep
 from tierkeep._base._changes import Changes
 from tierkeep._job.loaders.data import Data, reader_of
 from tierkeep._job.loaders.generators import Generators, States, differing, origin_of, plain
@@ -26,6 +25,7 @@ from tierkeep._job.loaders.readers import Context, Reader
 from tierkeep._job.loaders.replayed import ByIterator
 from tierkeep._job.loaders.sampled import BySampler
 from tierkeep._state import _data_libraries
+from tierkeep._tierkeep import encode_tree
 
 State = dict[str, Any]
 
@@ -43,7 +43,7 @@ class Job:
 
 def _check(values: State) -> None:
     """`Context.check`. It runs within a save, when the Checkpointer takes no other call."""
-    _tierkeep.encode_tree(values, set())
+    encode_tree(values, set())
 
 
 class Pass:

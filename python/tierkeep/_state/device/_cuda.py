@@ -27,9 +27,9 @@ from typing import Any
 
 from tierkeep._state import _jax
 from tierkeep._state._copy_check import SaveCheck, WrongCopyError, wrong_copy
-from tierkeep._state._samples import Samples
 from tierkeep._state.device import _numa, _pinning
 from tierkeep._state.device._pinning import PinnedSlot
+from tierkeep._state.device._samples import Samples
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")

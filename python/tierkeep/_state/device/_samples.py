@@ -6,15 +6,12 @@ slot must have the same bytes. A write that changes none of these elements is no
 
 from __future__ import annotations
 
-import math
 import sys
 from collections.abc import Sequence
 from typing import Any
 
+from tierkeep._state._copy_check import COUNT, steps
 from tierkeep._state.device import _pinning
-
-#: The number of sampled elements of each tensor.
-COUNT = 32
 
 
 class Samples:
@@ -45,15 +42,3 @@ class Samples:
         elements = slot[: len(slot) - len(slot) % self._item].view(-1, self._item)
         differing = (elements[self._places].flatten() != self._taken).nonzero()
         return self._offsets[int(differing[0]) // (COUNT * self._item)] if len(differing) else None
-
-
-def steps(tensor: Any) -> tuple[int, int]:
-    """The distance between two samples in elements: in the tensor's memory, and in its copy."""
-    if tensor.is_contiguous():
-        step = (tensor.numel() - 1) // (COUNT - 1)
-        return step, step
-    diagonal = list(enumerate((size - 1) // (COUNT - 1) for size in tensor.shape))
-    return (
-        sum(step * tensor.stride(dim) for dim, step in diagonal),
-        sum(step * math.prod(tensor.shape[dim + 1 :]) for dim, step in diagonal),
-    )
