@@ -1,4 +1,4 @@
-//! `tierkeep rehearse`: hands the parsed arguments to the Python package (`tierkeep/_cli/rehearse`), which also
+//! `tierkeep rehearse`: hands the parsed arguments to the Python package (`_cli/rehearse`), which also
 //! has the part that runs inside the training script.
 
 use std::{fs::File, io::Write as _};

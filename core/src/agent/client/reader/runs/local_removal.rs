@@ -97,7 +97,7 @@ fn check(
     Ok((others, is_spread.then_some(last.attempt)))
 }
 
-/// The file in which `python/tierkeep/_cluster/nodes/last_nodes.py` has recorded the run's hosts, and these hosts.
+/// The file in which `tierkeep/_cluster/nodes/last_nodes.py` has recorded the run's hosts, and these hosts.
 pub(super) fn last_nodes(run: &Path) -> Option<(PathBuf, BTreeSet<String>)> {
     #[derive(serde::Deserialize)]
     struct Record {
