@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 import tierkeep
-from tierkeep._attached.managers import run
+from tierkeep._job.managers import run
 
 RANK = int(os.environ["RANK"])
 SHARD_BYTES = int(os.environ["SHARD_BYTES"])

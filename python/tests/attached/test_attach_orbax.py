@@ -24,8 +24,8 @@ from versions import needs
 import tierkeep
 import tierkeep.orbax
 from tierkeep._attached import maxtext
-from tierkeep._attached.managers import plan
-from tierkeep._attached.managers import run as attached
+from tierkeep._job.managers import plan
+from tierkeep._job.managers import run as attached
 
 pytestmark = pytest.mark.slow
 
@@ -279,7 +279,7 @@ def test_new_checkpointer_skips_an_abandoned_native_step(start, folder):
 def test_job_goes_back_from_a_native_step_with_nan(
     start, folder, monkeypatch, every, can_move, expected
 ):
-    monkeypatch.setattr("tierkeep._attached.managers.rollback.is_url", lambda _: not can_move)
+    monkeypatch.setattr("tierkeep._job.managers.rollback.is_url", lambda _: not can_move)
     starts = []
     for _ in expected:
         with contextlib.suppress(SystemExit), start(every=every), old(folder) as manager:
@@ -455,7 +455,7 @@ def test_refused_rollback_changes_nothing(job, folder, run, monkeypatch):
     job(9)
     with pytest.raises(tierkeep.CheckpointNotFoundError, match=r"\[3, 4, 6, 8, 9\]"):
         job(9, "5")
-    monkeypatch.setattr("tierkeep._attached.managers.rollback.is_url", lambda _: True)
+    monkeypatch.setattr("tierkeep._job.managers.rollback.is_url", lambda _: True)
     with pytest.raises(tierkeep.InvalidError, match=r"\[8\] in a bucket"):
         job(9, "6")
     assert tierkeep.latest_step(run) == 9

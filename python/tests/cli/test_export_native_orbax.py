@@ -15,9 +15,9 @@ from orbax.checkpoint import v1
 from versions import needs
 
 import tierkeep
-from tierkeep._attached.managers import plan
-from tierkeep._attached.managers import run as attached
 from tierkeep._attached.orbax import trees
+from tierkeep._job.managers import plan
+from tierkeep._job.managers import run as attached
 
 pytestmark = pytest.mark.slow
 

@@ -18,8 +18,8 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 import tierkeep
 from tierkeep._attached import torchtitan
-from tierkeep._attached.managers.run import RECORD
 from tierkeep._cli.export import _native_torchtitan, _pickled
+from tierkeep._job.managers.run import RECORD
 from tierkeep._state import _markers
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:torch.distributed is")]

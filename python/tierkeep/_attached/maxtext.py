@@ -14,9 +14,9 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep._attached.managers import plan, run
 from tierkeep._base.settings._address import run_key
 from tierkeep._job import launcher
+from tierkeep._job.managers import plan, run
 
 logger = logging.getLogger("tierkeep")
 

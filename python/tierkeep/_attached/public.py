@@ -47,7 +47,7 @@ def attach(
         InvalidError: None of these frameworks has been imported, or tierkeep does not support the
             imported version.
     """
-    from tierkeep._attached.managers import plan
+    from tierkeep._job.managers import plan
 
     has_titan = "torchtitan" in sys.modules
     has_orbax = "orbax.checkpoint" in sys.modules or "maxtext" in sys.modules

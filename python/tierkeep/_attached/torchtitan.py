@@ -20,11 +20,11 @@ from typing import Any
 
 import torch
 
-from tierkeep._attached.managers import base, plan, run
-from tierkeep._attached.managers.entries import fill_entries
 from tierkeep._base import _advice
 from tierkeep._job import launcher
 from tierkeep._job.checkpointer import driver
+from tierkeep._job.managers import base, plan, run
+from tierkeep._job.managers.entries import fill_entries
 from tierkeep._job.patches import replaced
 from tierkeep._run import _new_settings
 from tierkeep._state import _pickles

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from megatron.core.msc_utils import maybe_msc
 
-from tierkeep._attached.managers import base, rollback
+from tierkeep._job.managers import base, rollback
 
 #: Two files name the newest step. Megatron writes this one last, and prefers the other.
 _TRACKER = "latest_checkpointed_iteration.txt"

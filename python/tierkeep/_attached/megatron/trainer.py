@@ -22,13 +22,13 @@ import types
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep._attached.managers import plan, run
 from tierkeep._attached.megatron import _compat, choice
 from tierkeep._attached.megatron.choice import Asked
 from tierkeep._base.settings._address import run_key
 from tierkeep._base.settings._checks import switch
 from tierkeep._job import carried_files
 from tierkeep._job.checkpointer import driver
+from tierkeep._job.managers import plan, run
 from tierkeep._job.patches import replaced, wrapped
 from tierkeep._restore._request import Request
 from tierkeep._run._driver import Driver

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 
 from etils import epath
 
-from tierkeep._attached.managers.entries import fill_entries
 from tierkeep._attached.orbax import trees
+from tierkeep._job.managers.entries import fill_entries
 from tierkeep._run._driver import Driver
 from tierkeep._state import _markers
 from tierkeep._tierkeep import Found

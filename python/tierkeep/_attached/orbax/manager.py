@@ -25,12 +25,12 @@ import jax
 from orbax.checkpoint import multihost
 
 from tierkeep._attached import maxtext
-from tierkeep._attached.managers import base, plan, run
 from tierkeep._attached.orbax import items, trees
 from tierkeep._base.settings._address import run_key
 from tierkeep._cluster.ranks.identity import detect
 from tierkeep._job import job, launcher
 from tierkeep._job.checkpointer import driver
+from tierkeep._job.managers import base, plan, run
 from tierkeep.errors import InvalidError
 from tierkeep.orbax import _cleanup, _compat
 

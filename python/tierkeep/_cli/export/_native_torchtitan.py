@@ -11,9 +11,9 @@ import torch
 from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, MetadataIndex
 from torch.distributed.checkpoint.planner import SavePlan, WriteItem, WriteItemType
 
-from tierkeep._attached.managers.run import RECORD
 from tierkeep._cli.export import _dcp, _pickled
 from tierkeep._cli.export._stored import TaskCheckpoint
+from tierkeep._job.managers.run import RECORD
 from tierkeep._state import _markers
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._script import split_record

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any, Literal
 
-from tierkeep._attached.managers.run import RECORD
+from tierkeep._job.managers.run import RECORD
 from tierkeep._restore._builder import Builder, Key, Make, Part, Source, empty, key_of
 from tierkeep._run._load import _prune, _reader
 from tierkeep._state import _markers

@@ -28,14 +28,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
-from tierkeep._attached.managers import choice, plan, rollback
-from tierkeep._attached.managers.base import Manager
-from tierkeep._attached.managers.choice import Offer
 from tierkeep._base._advice import WayIn
 from tierkeep._base.settings._address import is_url
 from tierkeep._job import decisions, edits, job, launcher, results
 from tierkeep._job.checkpointer import Checkpointer, driver
 from tierkeep._job.decisions import Action, Origin
+from tierkeep._job.managers import choice, plan, rollback
+from tierkeep._job.managers.base import Manager
+from tierkeep._job.managers.choice import Offer
 from tierkeep._job.native import NativeRecord
 from tierkeep._run import _rollback
 from tierkeep._run._atexit import failing_the_process

@@ -21,10 +21,10 @@ import logging
 import os
 from pathlib import Path
 
-from tierkeep._attached.managers.base import Manager
 from tierkeep._base import _status
 from tierkeep._base.settings._address import is_url
 from tierkeep._job.checkpointer import Checkpointer, driver
+from tierkeep._job.managers.base import Manager
 from tierkeep._job.native import RollbackPoint
 from tierkeep._run._rollback import Rollback, log_repeat
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
