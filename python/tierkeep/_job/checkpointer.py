@@ -19,19 +19,18 @@ from tierkeep._base._advice import WayIn
 from tierkeep._base._facts import Restored, StepInfo
 from tierkeep._base._notes import add_note
 from tierkeep._base.settings import _agent, _ignored
-from tierkeep._base.settings._address import absolute, places
+from tierkeep._base.settings._address import places
 from tierkeep._base.settings._checks import (
     at_least_one,
+    choice,
     count,
-    counts,
     flag,
     names,
-    one_of,
     seconds,
-    switch,
     unsigned,
 )
 from tierkeep._base.settings._core import core_settings
+from tierkeep._base.settings._table import value
 from tierkeep._cluster.ranks import identity
 from tierkeep._job import launcher
 from tierkeep._job.loop.loop import Limit, Loop
@@ -45,8 +44,9 @@ from tierkeep._run import _atexit, _new_settings, _rollback
 from tierkeep._run._driver import Driver
 from tierkeep._run._events import Callback
 from tierkeep._run._optimizer_guard import FENCE_SECONDS
+from tierkeep._run._policy import Policy
 from tierkeep._run._restorer import Restorer
-from tierkeep._run._saver import Policy, Saver
+from tierkeep._run._saver import Saver
 from tierkeep._run._saves import Saves, disk_failures
 from tierkeep._run._session import Session
 from tierkeep._state._script import has_room_for_record
@@ -64,6 +64,26 @@ logger = logging.getLogger("tierkeep")
 _CLOSE_SECONDS = 1800.0
 
 Level = Literal["ram", "peer", "disk", "object"]
+
+
+def _open_session(arguments: Mapping[str, Any], policy: Policy, found: identity.Ranks) -> Session:
+    """Checks the arguments that go to the core, and meets the other ranks. Takes no lock."""
+    path, url = places(arguments["destination"], arguments["disk"])
+    pickled, savers = names(arguments["allow_pickle"]), identity.savers(arguments["ranks"], found)
+    settings = core_settings(arguments, (path, url), found.rank, found.world_size, savers)
+    if found.rank == 0:
+        _ignored.warn_of_flags(launcher.flags(), {**arguments, **settings}, has_disk=path != url)
+    shared_id = None if arguments["attempt_id"] else identity.shared_attempt_id(found)
+    settings["attempt_id"] = arguments["attempt_id"] or shared_id
+    settings["never_skips"] = policy.busy != "skip"
+    agent = _agent.explicit_setting(arguments["agent"])
+    session = Session(path, settings, pickled, agent, value("fresh", arguments))
+    if shared_id:  # All ranks are here, in a process group.
+        session.nodes.meet(found)
+    session.find_folder(asks_agent=False)
+    session.store_once.is_allowed = policy.compares_ranks
+    policy.check_tiers(session.settings)
+    return session
 
 
 class Checkpointer:
@@ -341,38 +361,19 @@ class Checkpointer:
         allow_pickle: Iterable[str | type] = (),
         timeouts_s: Mapping[str, float] | None = None,
     ) -> None:
-        fresh, check_state = flag(fresh), flag(check_state)
-        disk_replicas, object_compress = flag(disk_replicas), flag(object_compress)
-        if replicated is None and not switch("TIERKEEP_REPLICATED", default=True):
-            replicated = False
         arguments = dict(locals())
-        counts(arguments)
-        path, url = places(destination, disk)
         policy = Policy.of(arguments)
-        pickled = names(allow_pickle)
-        found = identity.detect(arguments["rank"], arguments["world_size"])
-        savers = identity.savers(ranks, found)
-        if found.rank == 0:
-            _ignored.warn_of_flags(launcher.flags(), arguments, has_disk=path != url)
-        arguments["attempt_id"] = attempt_id or identity.shared_attempt_id(found)
-        settings = core_settings(
-            arguments, (path, url), found.rank, found.world_size, savers, policy.busy == "skip"
-        )
-        origin = None if init_from is None else absolute(os.fsdecode(init_from))
-        old = None if resume_from is None else absolute(os.fsdecode(resume_from))
-        session = Session(path, settings, pickled, _agent.explicit_setting(agent), fresh)
-        if settings["attempt_id"] and not attempt_id:  # All ranks are here, in a process group.
-            session.nodes.meet(found)
-        session.find_folder(asks_agent=False)
-        # A comparison waits for the device, which an overlapped save must not do.
-        session.store_once.is_allowed = replicated is None and policy.capture == "now"
+        found = identity.detect(value("rank", arguments), value("world_size", arguments))
+        session = _open_session(arguments, policy, found)
+        fresh = value("fresh", arguments)
+        origin, old = value("init_from", arguments), value("resume_from", arguments)
         publisher = None
         if publish is not None:
             from tierkeep._weights._publish import Publisher  # Only here: most runs do not need it.
 
             publisher = Publisher(publish, session.addresses, storage_options)
         self._session, self._ranks, self._policy = session, found, policy
-        self._publisher = publisher if found.rank == min(savers) else None
+        self._publisher = publisher if found.rank == min(session.settings["savers"]) else None
         self._saves = Saves(accepts_skips=policy.busy == "skip")
         self._restorer = Restorer(session, self._saves, fresh, origin, old, resume_step)
         self._saver = Saver(session, self._restorer, self._saves, policy, self._publisher)
@@ -887,7 +888,7 @@ class Checkpointer:
         """
         levels = ("ram", "peer", "disk", "object")[: 3 + ("object" in self.settings)]
         seconds("timeout_s", timeout_s)
-        self._saves.wait_all(one_of("level", level or levels[-1], levels), timeout_s)
+        self._saves.wait_all(choice(*levels)("level", level or levels[-1]), timeout_s)
 
     def stop_requested(self) -> bool:
         """Returns True if the training loop must end now, because the job has received one of the

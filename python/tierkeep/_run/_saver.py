@@ -5,24 +5,13 @@ from __future__ import annotations
 import contextlib
 import logging
 import operator
-import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from tierkeep._base import _advice
-from tierkeep._base.settings import _auto
-from tierkeep._base.settings._checks import (
-    at_least_one,
-    integer,
-    minutes_of,
-    numbers,
-    one_of,
-    setting,
-    switch,
-    words,
-)
+from tierkeep._base.settings._checks import integer, numbers, words
 from tierkeep._run import _abort, _stop
 from tierkeep._run._after_stop import is_mark, left_tags, stop_tag
 from tierkeep._run._agreement import Agreement
@@ -31,6 +20,7 @@ from tierkeep._run._capacity import CapacityCheck
 from tierkeep._run._cost import DefaultCost
 from tierkeep._run._left_step import Left, LeftStep
 from tierkeep._run._optimizer_guard import Guarded
+from tierkeep._run._policy import KEPT, Policy
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._saves import (
     Saves,
@@ -65,52 +55,6 @@ _STORE_IDLE_SECONDS, _STORE_SECONDS = 20.0, 120.0
 _BEST_SECONDS, _BEST_SHARE = 60.0, 0.05
 # Calls of `step` that are so far apart follow evaluations, and do not only accumulate gradients.
 _EPOCH_STEPS_MIN = 10
-_KEPT = ("keep_every", "object_keep_every")
-
-
-@dataclass(slots=True)
-class Policy:
-    """The arguments of `Checkpointer` that decide when and how it saves."""
-
-    every: int
-    #: With `every="auto"`: the bytes a day for the disk and the bucket. `every` is then 1.
-    auto: tuple[int, ...] | None
-    pause_s: float
-    capture: str
-    #: None: scheduled saves wait for a slow tier, and are skipped during an outage.
-    busy: str | None
-    max_failures: int
-    stop_signals: frozenset[int] | None
-    check_state: bool
-    #: Nobody has chosen when to save.
-    is_default: bool
-
-    @classmethod
-    def of(cls, arguments: Mapping[str, Any]) -> Policy:
-        """Checks the arguments, and adds environment variables and defaults."""
-
-        def named(name: str, default: int | str) -> tuple[str, int | str]:
-            return name, setting(name, arguments[name], default)
-
-        auto, busy = _auto.limits(arguments), setting("busy", arguments["busy"], "")
-        return cls(
-            1 if auto else at_least_one(*named("every", 1)),
-            auto,
-            60 * minutes_of(arguments["every_minutes"]),
-            one_of(*named("capture", "now"), ("now", "overlap")),
-            one_of("busy", busy, ("wait", "skip")) if busy != "" else None,
-            at_least_one(*named("max_failures", sys.maxsize)),
-            _stop.numbers(arguments["stop_signals"]),
-            switch("TIERKEEP_CHECK_STATE", default=True)
-            if arguments["check_state"] is None
-            else bool(arguments["check_state"]),
-            all(setting(name, arguments[name], "") == "" for name in ("every", "every_minutes")),
-        )
-
-    def kept_multiples(self, settings: Mapping[str, Any]) -> set[int]:
-        """The multiples of these numbers stay for ever, so they are saved whatever `every` is."""
-        intervals = (settings.get(name) or 0 for name in _KEPT)
-        return {steps for steps in intervals if steps > self.every}
 
 
 @dataclass(slots=True)
@@ -136,8 +80,6 @@ class Saver:
     ) -> None:
         self._session, self._restorer, self.saves = session, restorer, saves
         self._policy, self._publisher = policy, publisher
-        if policy.auto:
-            _auto.check_tiers(session.settings)
         self.guarded = Guarded(session)
         self._agreement = Agreement(session)
         self._gradients = restorer.left_out.gradients
@@ -235,7 +177,7 @@ class Saver:
             self._restorer.begin_if_new()
             # A plan names the tiers of its own step only, so the plan waits in place of the save.
             waits = self._session.handle.plans_at(step) and self._update.waits()
-            if waits and not self._is_multiple(step, _KEPT, before):
+            if waits and not self._is_multiple(step, KEPT, before):
                 return False
         # A script that accumulates gradients may skip the numbers that `every` divides.
         if not self.is_scheduled(step, min(before, step - 1)) and self._owed is None:
@@ -247,7 +189,7 @@ class Saver:
             self._owed.is_promoted |= self._is_multiple(
                 step, ("disk_every", "object_every"), before
             )
-        return self._is_multiple(step, _KEPT, before)
+        return self._is_multiple(step, KEPT, before)
 
     def _is_multiple(self, step: int, names: Iterable[str], before: int) -> bool:
         """Whether `step` is new, and one of these settings singles it out."""

@@ -1,4 +1,4 @@
-"""A run's directory and bucket, and the settings that belong to each. The core parses them."""
+"""A run's directory and bucket. The core parses them."""
 
 from __future__ import annotations
 
@@ -7,9 +7,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any
 
-from tierkeep._base.settings._checks import size
 from tierkeep._tierkeep import is_url as is_url
 from tierkeep._tierkeep import parse_address, parse_local, parse_path
 from tierkeep.errors import InvalidError
@@ -59,50 +57,6 @@ def places(
         return path, path
     root = parse_local("disk=", os.fsdecode(disk))
     return os.path.join(root, os.path.basename(path)), path
-
-
-_OF_DISK = ("disk_every", "disk_replicas")
-
-_OF_BUCKET = (
-    "object_every",
-    "object_every_minutes",
-    "object_keep_last",
-    "object_keep_every",
-    "object_keep_hours",
-    "object_bytes_per_second_max",
-    "object_compress",
-)
-
-
-def of_disk(place: tuple[str, str | None], arguments: Mapping[str, Any]) -> dict[str, object]:
-    """The disk settings in `arguments`. Raises if there are some and the run has no disk. `place`
-    is what `places` returned.
-    """
-    path, url = place
-    for name in _OF_DISK:
-        if path == url and arguments[name] is not None:
-            raise InvalidError(
-                f"{name}= is for checkpoints on disk, and this run saves from RAM only to {path}: "
-                'name a directory on this node too, as in disk="/nvme"'
-            )
-    return {name: arguments[name] for name in _OF_DISK}
-
-
-def bucket(
-    place: tuple[str, str | None, Mapping[str, str] | None], arguments: Mapping[str, Any]
-) -> dict[str, object]:
-    """The bucket settings in `arguments`. Raises if there are some and the run has no bucket.
-    `place` is (directory, URL, options).
-    """
-    path, url, options = place
-    named = {name: arguments[name] for name in _OF_BUCKET}
-    if (limit := named["object_bytes_per_second_max"]) is not None:
-        named["object_bytes_per_second_max"] = size("object_bytes_per_second_max", limit)
-    given = {"storage_options": options, **named}
-    of_bucket = ", ".join(f"{name}=" for name, value in given.items() if value is not None)
-    if url is None and of_bucket:
-        raise InvalidError(f"{path} is a directory: leave out {of_bucket}, only for a bucket")
-    return {"object": url, "storage_options": None if options is None else dict(options), **named}
 
 
 def anywhere(

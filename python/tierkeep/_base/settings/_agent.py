@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 from typing import Literal
 
+from tierkeep._base.settings._checks import setting
 from tierkeep._tierkeep import parse_boolean
 from tierkeep.errors import InvalidError
 
@@ -14,7 +15,7 @@ AgentOption = str | os.PathLike[str] | Literal[False] | None
 
 def explicit_setting(agent: AgentOption) -> str | None:
     """What the argument or the variable says: a socket, "off", "job", or nothing."""
-    named = os.environ.get("TIERKEEP_AGENT") or None if agent is None else agent
+    named = setting("agent", agent, None)
     if named is False or (isinstance(named, str) and parse_boolean(named) is False):
         return "off"
     return None if named is None else os.fspath(named)

@@ -6,19 +6,13 @@ import contextlib
 import math
 import operator
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from tierkeep._base.settings._retention import Default
+from tierkeep._base.settings._address import absolute
 from tierkeep._tierkeep import parse_boolean, size_in_bytes
 from tierkeep.errors import InvalidError
 
-#: Arguments of `Checkpointer` that the core takes as unsigned integers.
-_COUNTS = (
-    "rank", "world_size", "replicas", "slots", "threads", "disk_every", "keep_last", "keep_every",
-    "keep_best", "object_every", "object_every_minutes", "object_keep_last", "object_keep_every",
-    "object_keep_hours",
-)  # fmt: skip
 _OF_32_BITS = ("rank", "world_size", "replicas", "attempt")
 
 
@@ -48,13 +42,10 @@ def unsigned(name: str, value: Any) -> int:
     return number
 
 
-def counts(arguments: dict[str, Any]) -> None:
-    """Checks the arguments of `Checkpointer` that are counts, and turns them into integers."""
-    for name in _COUNTS:
-        if not isinstance(arguments[name], Default):
-            arguments[name] = count(name, arguments[name])
-    if not isinstance(timeouts := arguments["timeouts_s"] or {}, Mapping):
-        raise TypeError(f'timeouts_s = {timeouts!r}: must be a dict, as in {{"lock_wait_s": 60}}')
+def timeouts(name: str, value: Any) -> Any:
+    if value and not isinstance(value, Mapping):
+        raise TypeError(f'{name} = {value!r}: must be a dict, as in {{"lock_wait_s": 60}}')
+    return value
 
 
 def seconds(name: str, value: Any) -> float:
@@ -64,11 +55,13 @@ def seconds(name: str, value: Any) -> float:
     return float(value)
 
 
-def setting(name: str, given: int | str | None, default: int | str) -> int | str:
-    """The given value, else the environment variable `TIERKEEP_<NAME>`, else the default."""
-    if given is not None:
-        return given
-    return os.environ.get(f"TIERKEEP_{name.upper()}") or default
+def variable(name: str) -> str:
+    return f"TIERKEEP_{name.upper()}"
+
+
+def setting(name: str, given: Any, default: Any) -> Any:
+    """The given value, else that of the setting's environment variable, else the default."""
+    return given if given is not None else os.environ.get(variable(name)) or default
 
 
 def switch(variable: str, default: bool = False) -> bool:
@@ -86,11 +79,23 @@ def flag(value: Any) -> Any:
     return value if is_on is None else is_on
 
 
+def boolean(_: str, value: Any) -> Any:
+    return flag(value)
+
+
+def path(_: str, value: str | os.PathLike[str]) -> str:
+    return absolute(os.fsdecode(value))
+
+
 def at_least_one(name: str, value: int | str) -> int:
     number = integer(name, value)
     if number < 1:
         raise InvalidError(f"{name} = {number}: must be at least 1")
     return number
+
+
+def steps_or_auto(name: str, value: int | str) -> int | str:
+    return value if isinstance(value, str) and value == "auto" else at_least_one(name, value)
 
 
 def size(name: str, value: int | float | str) -> int:
@@ -103,15 +108,24 @@ def size(name: str, value: int | float | str) -> int:
         raise InvalidError(
             f'{name} = {value!r}: must be a size, as in "2GiB" or 2_000_000'
         ) from None
-    count(name, number)
-    return number
+    return unsigned(name, number)
 
 
-def one_of(name: str, value: int | str, allowed: tuple[str, ...]) -> str:
-    for choice in allowed:
-        if value == choice:
-            return choice
-    raise InvalidError(f"{name} = {value!r}: must be one of {', '.join(map(repr, allowed))}")
+def quota(name: str, value: int | float | str) -> int:
+    return at_least_one(name, size(name, value))
+
+
+def choice(*allowed: str) -> Callable[[str, Any], str]:
+    """The check that a value is one of `allowed`."""
+
+    def check(name: str, value: Any) -> str:
+        if value not in allowed:
+            raise InvalidError(
+                f"{name} = {value!r}: must be one of {', '.join(map(repr, allowed))}"
+            )
+        return allowed[allowed.index(value)]
+
+    return check
 
 
 def words(name: str, words: Iterable[str]) -> list[str]:
@@ -143,7 +157,7 @@ def names(allow_pickle: Iterable[str | type]) -> set[str]:
             f'allow_pickle = {allow_pickle!r}: must be a list, as in ["module:Name"]'
         )
     names = set(map(_pickled_name, allow_pickle))
-    names = names or set(str(setting("allow_pickle", None, "")).replace(",", " ").split())
+    names = names or set(setting("allow_pickle", None, "").replace(",", " ").split())
     for name in names:
         if ":" not in name:
             raise InvalidError(f'allow_pickle has {name!r}: must be "module:Name"')
@@ -158,15 +172,13 @@ def _pickled_name(given: Any) -> str:
     return f"{given.__module__}:{given.__qualname__}"
 
 
-def minutes_of(given: float | None) -> float:
-    """`every_minutes` as a number; 0 if it is not set."""
-    value = os.environ.get("TIERKEEP_EVERY_MINUTES") or 0 if given is None else given
+def minutes(name: str, value: Any) -> float:
     try:
-        minutes = float(value)
+        number = float(value)
     except ValueError:
-        minutes = -1
+        number = -1
     except TypeError:
-        raise TypeError(f"every_minutes = {value!r}: must be a number of minutes") from None
-    if not 0 <= minutes < math.inf:
-        raise InvalidError(f"every_minutes = {value!r}: must be a number of minutes, 0 or more")
-    return minutes
+        raise TypeError(f"{name} = {value!r}: must be a number of minutes") from None
+    if not 0 <= number < math.inf:
+        raise InvalidError(f"{name} = {value!r}: must be a number of minutes, 0 or more")
+    return number

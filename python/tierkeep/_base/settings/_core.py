@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from typing import Any
 
-from tierkeep._base.settings import _agent, _replicas, _retention
-from tierkeep._base.settings._address import absolute, bucket, of_disk
-from tierkeep._base.settings._checks import size
-
-_UNCHANGED = ("job", "replicas", "redundancy", "slots", "threads")
+from tierkeep._base.settings import _agent, _replicas
+from tierkeep._base.settings._retention import Default
+from tierkeep._base.settings._table import BUCKET, CORE, DISK, PLACE, having, passed, value
+from tierkeep.errors import InvalidError
 
 
 def core_settings(
@@ -19,44 +17,30 @@ def core_settings(
     rank: int,
     world_size: int,
     savers: list[int],
-    skip_if_busy: bool,
-) -> dict[str, object]:
-    """`place` is the result of `places`."""
-    ram_dir, limit = arguments["ram_dir"], arguments["ram_bytes_max"]
-    limit = None if limit is None else size("ram_bytes_max", limit)
-    return {
-        "rank": rank,
-        "world_size": world_size,
-        "savers": savers,
-        "replicated": _replicas.rules(arguments["replicated"], savers),
-        "attempt_id": arguments["attempt_id"],
-        "agent": _agent.requested(arguments["agent"], ram_dir, limit, place),
-        "ram_dir": None if ram_dir is None else absolute(os.fsdecode(ram_dir)),
-        "ram_bytes_max": limit,
-        "never_skips": not skip_if_busy,
-        **{name: arguments[name] for name in _UNCHANGED},
-        **_retention.for_core(arguments),
-        **of_disk(place, arguments),
-        **bucket((*place, arguments["storage_options"]), arguments),
-        **(arguments["timeouts_s"] or {}),
-    }
+) -> dict[str, Any]:
+    """`place` is the result of `places`. Refuses the settings of a tier that the run lacks."""
+    settings = {name: value(name, arguments) for name in having(CORE)}
+    settings["savers"] = savers
+    settings["replicated"] = _replicas.rules(settings["replicated"], savers)
+    settings["is_best_default"] = isinstance(settings["keep_best"], Default)
+    if isinstance(settings["keep_last"], Default):
+        settings["default_keep_last"] = settings.pop("keep_last")
+    path, url = place
+    if path == url and (of_disk := passed(DISK, arguments)):
+        raise InvalidError(
+            f"{of_disk[0]}= is for checkpoints on disk, and this run saves from RAM only to "
+            f'{path}: name a directory on this node too, as in disk="/nvme"'
+        )
+    if url is None and (of_bucket := ", ".join(f"{it}=" for it in passed(BUCKET, arguments))):
+        raise InvalidError(f"{path} is a directory: leave out {of_bucket}, only for a bucket")
+    return settings | place_settings({**arguments, **settings}, place, rank, world_size)
 
 
 def place_settings(
     options: Mapping[str, Any], place: tuple[str, str | None], rank: int, world_size: int
 ) -> dict[str, Any]:
     """Only the settings that say where a run is, from any options. Waits for no other rank."""
-    ram_dir = options.get("ram_dir")
-    limit = options.get("ram_bytes_max")
-    limit = None if limit is None else size("ram_bytes_max", limit)
-    return {
-        "rank": rank,
-        "world_size": world_size,
-        "agent": _agent.requested(options.get("agent"), ram_dir, limit, place),
-        "ram_dir": None if ram_dir is None else absolute(os.fsdecode(ram_dir)),
-        "ram_bytes_max": limit,
-        "replicas": options.get("replicas"),
-        "object": place[1],
-        "storage_options": dict(options.get("storage_options") or {}) or None,
-        **(options.get("timeouts_s") or {}),
-    }
+    found = {name: value(name, options) for name in having(PLACE)}
+    agent = _agent.requested(options.get("agent"), found["ram_dir"], found["ram_bytes_max"], place)
+    found.update(rank=rank, world_size=world_size, agent=agent, object=place[1])
+    return {**found, **(value("timeouts_s", options) or {})}

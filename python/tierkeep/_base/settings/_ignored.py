@@ -13,15 +13,13 @@ from typing import Any
 
 from tierkeep._base.settings._checks import setting
 from tierkeep._base.settings._retention import Default
+from tierkeep._base.settings._table import SCHEDULE, having
 
 logger = logging.getLogger("tierkeep")
 
 #: For an adapter that only stores what its framework saves.
 STORAGE = {
-    **dict.fromkeys(
-        ("every", "every_minutes", "disk_bytes_per_day_max", "object_bytes_per_day_max"),
-        "the framework decides when to save",
-    ),
+    **dict.fromkeys(having(SCHEDULE), "the framework decides when to save"),
     "stop_signals": "the framework decides when to stop",
     "init_from": "the framework loads the first weights",
 }
