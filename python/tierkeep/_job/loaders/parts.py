@@ -18,10 +18,14 @@ _LOADERS_MAX = 256
 _WRAPPERS_MAX = 3
 
 
+def loader_class() -> Any:
+    """PyTorch's `DataLoader`. If the script has not imported it, `()`, which matches no class."""
+    return getattr(sys.modules.get("torch.utils.data"), "DataLoader", ())
+
+
 def is_loader(value: Any) -> bool:
     """Whether `value` is a `DataLoader` of any class, or Accelerate's wrapper around one."""
-    kind = getattr(sys.modules.get("torch.utils.data"), "DataLoader", ())
-    return issubclass(type(value), kind) or _data_libraries.is_of_accelerate(value)
+    return issubclass(type(value), loader_class()) or _data_libraries.is_of_accelerate(value)
 
 
 def parts_of(

@@ -19,10 +19,10 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from tierkeep._base.settings._versions import module_if_has, require_names
+from tierkeep._base.settings._versions import require_names
 from tierkeep._job.loaders.checksums import checksum, of_first_row
 from tierkeep._job.loaders.generators import Generators, States, differing
-from tierkeep._job.loaders.parts import Counters, samplers_of
+from tierkeep._job.loaders.parts import Counters, loader_class, samplers_of
 from tierkeep._job.loaders.position import Change, Position, is_divided_otherwise
 from tierkeep._job.loaders.readers import (
     NOT_SKIPPED,
@@ -43,21 +43,10 @@ from tierkeep.errors import InvalidError
 _LIBRARIES = ("torch.", "lightning.", "lightning_fabric.", "pytorch_lightning.")
 
 
-def loader_class() -> Any:
-    """PyTorch's `DataLoader`; None if the script has not imported it."""
-    return getattr(module_if_has("torch.utils.data", "DataLoader"), "DataLoader", None)
-
-
-def is_of_torch(value: Any) -> bool:
-    """Whether the class of `value` is a `DataLoader`. Accelerate's only pretends to be one."""
-    return issubclass(type(value), loader_class() or ())
-
-
 def inherits(data: Any, *names: str) -> bool:
     """Whether `data` is a `DataLoader` that has PyTorch's own code under these names."""
-    kind = loader_class()
-    return kind is not None and all(
-        getattr(type(data), name, None) is getattr(kind, name, 0)
+    return all(
+        getattr(type(data), name, None) is getattr(loader_class(), name, 0)
         for name in ("_get_iterator", "_index_sampler", *names)
     )
 

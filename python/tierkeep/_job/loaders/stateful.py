@@ -21,7 +21,7 @@ from tierkeep._base import _advice
 from tierkeep._job.loaders import of_accelerate, sampled
 from tierkeep._job.loaders.checksums import checksum
 from tierkeep._job.loaders.generators import States, plain
-from tierkeep._job.loaders.parts import parts_of
+from tierkeep._job.loaders.parts import loader_class, parts_of
 from tierkeep._job.loaders.position import Change, Position
 from tierkeep._job.loaders.readers import Context, Reader, accessors_of, after, cannot_follow, nexts
 from tierkeep._state import _data_libraries
@@ -110,7 +110,10 @@ class ByState(Reader):
         """A `DataLoader` draws a seed for its workers when it creates its iterator, and some
         subclasses do that only for the first batch. The earlier start has drawn this epoch's seed.
         """
-        loaders = [part for part in parts_of(self.data).values() if sampled.is_of_torch(part)]
+        # Accelerate's loader only pretends to be a `DataLoader`, so `isinstance` would count it.
+        loaders = [
+            it for it in parts_of(self.data).values() if issubclass(type(it), loader_class())
+        ]
         with contextlib.ExitStack() as undo:
             for loader in loaders:
                 members = vars(loader)

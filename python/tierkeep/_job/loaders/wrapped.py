@@ -27,10 +27,11 @@ from typing import Any
 
 from tierkeep._job.loaders import of_accelerate
 from tierkeep._job.loaders.generators import States, differing
+from tierkeep._job.loaders.parts import loader_class
 from tierkeep._job.loaders.position import Change, Position, strides
 from tierkeep._job.loaders.readers import Context, Doubt, Reader, nexts
 from tierkeep._job.loaders.replayed import AHEAD_MAX, FIRST_BATCH, ByIterator
-from tierkeep._job.loaders.sampled import BySampler, loader_class
+from tierkeep._job.loaders.sampled import BySampler
 from tierkeep._state import _data_libraries
 from tierkeep.errors import InvalidError
 
