@@ -15,6 +15,7 @@ from tierkeep._job.loaders.parts import Counters, length_of, samplers_of, set_ep
 from tierkeep._job.loaders.position import Change, Position
 from tierkeep._state import _encoded, _tree
 from tierkeep._state._variables import attributes
+from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
 
@@ -141,6 +142,14 @@ class Reader(abc.ABC):
     def drop_pass(self) -> None:
         """The script has left the pass, so its workers may end."""
         return
+
+    def storable(self, details: dict[str, Any]) -> dict[str, Any]:
+        """`details`, or none of them if a checkpoint cannot store them."""
+        try:
+            self.context.check(details)
+        except InvalidError:
+            return {}
+        return details
 
     def set_epoch(self, epoch: int) -> None:
         if not self.context.is_inner:

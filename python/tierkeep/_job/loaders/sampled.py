@@ -37,7 +37,6 @@ from tierkeep._job.loaders.replayed import AHEAD_MAX
 from tierkeep._job.loaders.workers import WorkerNumbers
 from tierkeep._state._variables import attributes
 from tierkeep._state.torch import _data_position
-from tierkeep.errors import InvalidError
 
 #: The samplers of these packages always begin at the first row of an epoch.
 _LIBRARIES = ("torch.", "lightning.", "lightning_fabric.", "pytorch_lightning.")
@@ -234,7 +233,8 @@ class BySampler(Reader):
             details["workers"] = self._numbers.after(self._indices.delivered(batches))
         if self._is_ordered and not self._has_fixed_order():
             ahead = self._indices.ahead_of(batches)
-            if ahead is not None and self._can_store(ahead):
+            # Some samplers have objects as their indices.
+            if ahead is not None and self.storable({"ahead": ahead}):
                 details |= {"ahead": ahead, "last": checksum(self._indices.last)}
         return details
 
@@ -307,14 +307,6 @@ class BySampler(Reader):
                 "Give the sampler a generator of its own",
             )
         return None
-
-    def _can_store(self, indices: list[Any]) -> bool:
-        """Some samplers have objects as their indices."""
-        try:
-            self.context.check({"ahead": indices})
-        except InvalidError:
-            return False
-        return True
 
     def _start(self, workers: list[States], *, is_held: bool) -> Any:
         """A new iterator, with new workers."""

@@ -81,12 +81,7 @@ class ByState(Reader):
         return self._without_new_seed(_data_libraries.rest_of_epoch(self.data))
 
     def state_between_passes(self) -> dict[str, Any]:
-        details = {"state": accessors_of(self._holder).state_dict()}
-        try:
-            self.context.check(details)
-        except InvalidError:
-            return {}
-        return copy.deepcopy(details)
+        return copy.deepcopy(self.storable(self.details_after_pass()))
 
     def begin_again(self, origin: Position, change: Change) -> Iterator[Any]:
         if "state" not in origin.details or not change.is_none:

@@ -145,15 +145,6 @@ class _Tap:
             self.origin.details = self.reader.details_of_beginning()
         return _Pass(self, iterator, iterator)
 
-    def details_after_pass(self) -> dict[str, Any]:
-        """Empty if a checkpoint cannot store them."""
-        details = self.reader.details_after_pass()
-        try:
-            self.reader.context.check(details)
-        except InvalidError:
-            return {}
-        return details
-
     def note(self, handed_out: int) -> None:
         """After the wrapper has handed out a batch."""
         lead = self.taken - handed_out
@@ -234,7 +225,8 @@ class ByInnerLoaders(ByIterator):
         return Reader.details_for_later(self, batches)  # The taps move on too.
 
     def details_after_pass(self) -> dict[str, Any]:
-        return {"inner": [tap.details_after_pass() for tap in self._taps.values()]}
+        readers = [tap.reader for tap in self._taps.values()]
+        return {"inner": [reader.storable(reader.details_after_pass()) for reader in readers]}
 
     def load_after_pass(self, details: dict[str, Any], change: Change) -> None:
         for tap, saved in zip(self._taps.values(), details.get("inner", ()), strict=False):
