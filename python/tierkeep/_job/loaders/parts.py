@@ -89,6 +89,12 @@ def samplers_of(data: Any) -> dict[str, Any]:
     return {path: part for path, part in parts_of(data).items() if path.endswith("sampler")}
 
 
+def has_only_samplers_of(data: Any, *packages: str) -> bool:
+    """Whether the classes of all its samplers are from these packages."""
+    prefixes = tuple(f"{package}." for package in packages)
+    return all(type(one).__module__.startswith(prefixes) for one in samplers_of(data).values())
+
+
 class Counters:
     """The integers in the attributes of some parts. One without `set_epoch` may count the epochs
     itself.

@@ -24,7 +24,7 @@ from typing import Any
 
 from tierkeep._job.loaders import position
 from tierkeep._job.loaders.generators import States, differing
-from tierkeep._job.loaders.parts import samplers_of
+from tierkeep._job.loaders.parts import has_only_samplers_of
 from tierkeep._job.loaders.position import Change, Position
 from tierkeep._job.loaders.readers import Doubt, Reader, nexts
 from tierkeep._job.loaders.replayed import ByIterator
@@ -35,7 +35,7 @@ from tierkeep.errors import InvalidError
 logger = logging.getLogger("tierkeep")
 
 #: The order that their samplers give depends on no earlier pass.
-_LIBRARIES = ("torch.", "torchdata.", "accelerate.")
+_LIBRARIES = ("torch", "torchdata", "accelerate")
 
 
 @dataclasses.dataclass
@@ -92,8 +92,7 @@ class Follower:
 
     def plan(self, saved: Passes, change: Change, *, is_passed_on: bool) -> Plan:
         """The next passes repeat `saved`. `is_passed_on`: the generator does not use batches."""
-        samplers = samplers_of(self.reader.data).values()
-        has_history = not all(type(one).__module__.startswith(_LIBRARIES) for one in samplers)
+        has_history = not has_only_samplers_of(self.reader.data, *_LIBRARIES)
         # Reading the stand-in is one more pass for such a sampler, unless it replaces the first.
         can_skip = not has_history or (isinstance(self.reader, BySampler) and bool(saved.lengths))
         has_place = saved.details is not None or saved.origin is None

@@ -22,7 +22,7 @@ from typing import Any
 from tierkeep._base.settings._versions import require_names
 from tierkeep._job.loaders.checksums import checksum, of_first_row
 from tierkeep._job.loaders.generators import Generators, States, differing
-from tierkeep._job.loaders.parts import Counters, loader_class, samplers_of
+from tierkeep._job.loaders.parts import Counters, has_only_samplers_of, loader_class, samplers_of
 from tierkeep._job.loaders.position import Change, Position, is_divided_otherwise
 from tierkeep._job.loaders.readers import (
     NOT_SKIPPED,
@@ -39,7 +39,7 @@ from tierkeep._state._variables import attributes
 from tierkeep._state.torch import _data_position
 
 #: The samplers of these packages always begin at the first row of an epoch.
-_LIBRARIES = ("torch.", "lightning.", "lightning_fabric.", "pytorch_lightning.")
+_LIBRARIES = ("torch", "lightning", "lightning_fabric", "pytorch_lightning")
 
 
 def inherits(data: Any, *names: str) -> bool:
@@ -231,7 +231,9 @@ class BySampler(Reader):
         details = self._details | {"first": self._indices.first, "row": self._indices.row}
         if self._numbers is not None:
             details["workers"] = self._numbers.after(self._indices.delivered(batches))
-        if self._is_ordered and not self._has_fixed_order():
+        # PyTorch's samplers use the global generator only at the first index. Others may draw
+        # between two steps, which a resume cannot repeat.
+        if self._is_ordered and not has_only_samplers_of(self.data, "torch"):
             ahead = self._indices.ahead_of(batches)
             # Some samplers have objects as their indices.
             if ahead is not None and self.storable({"ahead": ahead}):
@@ -279,8 +281,7 @@ class BySampler(Reader):
 
     def _seems_moved(self, at: Position, change: Change, indices: _Indices) -> bool:
         """Whether a sampler of the script may have skipped the used rows itself."""
-        samplers = samplers_of(self.data).values()
-        if all(type(sampler).__module__.startswith(_LIBRARIES) for sampler in samplers):
+        if has_only_samplers_of(self.data, *_LIBRARIES):
             return False
         if change.worlds or change.is_other_rank:  # No checksum shows it on all ranks.
             return bool(change.worlds)
@@ -329,10 +330,3 @@ class BySampler(Reader):
         if before:
             self._seeds = differing(before, self.generators.states())
         return iterator
-
-    def _has_fixed_order(self) -> bool:
-        """PyTorch's samplers use the global generator only at the first index. Others may draw
-        between two steps, which a resume cannot repeat.
-        """
-        samplers = samplers_of(self.data).values()
-        return all(type(sampler).__module__.startswith("torch.") for sampler in samplers)
