@@ -5,7 +5,6 @@ from __future__ import annotations
 import abc
 import copy
 import itertools
-import logging
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, NamedTuple
 
@@ -16,8 +15,6 @@ from tierkeep._job.loaders.position import Change, Position
 from tierkeep._state import _encoded, _tree
 from tierkeep._state._variables import attributes
 from tierkeep.errors import InvalidError
-
-logger = logging.getLogger("tierkeep")
 
 
 class Context(NamedTuple):
@@ -192,14 +189,6 @@ def accessors_of(holder: Any) -> Any:
 def nexts(iterator: Iterator[Any]) -> Iterator[Any]:
     """The items, without another call of `__iter__`, which rewinds some iterators."""
     return map(next, itertools.repeat(iterator))
-
-
-def after(iterator: Iterator[Any], batches: int) -> Iterator[Any]:
-    """Reads and drops so many batches."""
-    logger.info("reading %d batches again, to reach the position in the data", batches)
-    for _ in itertools.islice(nexts(iterator), batches):
-        pass
-    return iterator
 
 
 class ByIndex(Reader):

@@ -31,6 +31,7 @@ from tierkeep._job.loaders.readers import (
     Doubt,
     Reader,
     cannot_follow,
+    nexts,
     size_or_one,
 )
 from tierkeep._job.loaders.replayed import AHEAD_MAX
@@ -83,7 +84,7 @@ class _Indices:
         #: The newest indices. None after a resume, if the sampler has drawn them anew.
         self.last: Any = None
         #: How many batches each worker has got since it started.
-        self._sent = [0] * self._workers
+        self.sent = [0] * self._workers
         ahead = workers * prefetch + AHEAD_MAX + 1 if workers else 0
         self._recent: collections.deque[Any] = collections.deque(maxlen=ahead)
 
@@ -101,7 +102,7 @@ class _Indices:
         indices = next(self._iterator)
         if self._taken == 0:
             self._note_first(indices)
-        self._sent[self._taken % self._workers] += 1
+        self.sent[self._taken % self._workers] += 1
         self._taken += 1
         self._recent.append(indices)
         self.last = indices
@@ -117,13 +118,13 @@ class _Indices:
         before = Generators(None).states()
         last = next(used, None)
         self.last = last if Generators(None).states() == before else None
-        self._iterator = itertools.chain(ahead, map(next, itertools.repeat(self._iterator)))
+        self._iterator = itertools.chain(ahead, nexts(self._iterator))
         self._taken = batches
         self.is_held = False
 
     def look_at_first(self) -> None:
         """Sets `first` and `row`, and drops nothing."""
-        rest = map(next, itertools.repeat(self._iterator))
+        rest = nexts(self._iterator)
         head = list(itertools.islice(rest, 1))
         if head:
             self._note_first(head[0])
@@ -140,13 +141,9 @@ class _Indices:
             return None
         return list(self._recent)[-count:] if count > 0 else []
 
-    @property
-    def sent(self) -> list[int]:
-        return list(self._sent)
-
     def delivered(self, batches: int) -> list[int]:
         """How many batches of each worker the script has got, when it has so many of this pass."""
-        counts = list(self._sent)
+        counts = list(self.sent)
         for ahead in range(batches, self._taken):
             counts[ahead % self._workers] -= 1
         return counts

@@ -23,7 +23,7 @@ from tierkeep._job.loaders.checksums import checksum
 from tierkeep._job.loaders.generators import States, plain
 from tierkeep._job.loaders.parts import loader_class, parts_of
 from tierkeep._job.loaders.position import Change, Position
-from tierkeep._job.loaders.readers import Context, Reader, accessors_of, after, cannot_follow, nexts
+from tierkeep._job.loaders.readers import Context, Reader, accessors_of, cannot_follow, nexts
 from tierkeep._state import _data_libraries
 from tierkeep._state._variables import attributes
 from tierkeep._state.torch import _data_position, _loader_start
@@ -67,14 +67,14 @@ class ByState(Reader):
         if "state" in at.details:
             self.set_epoch(at.epoch)
             if not self._load_if_it_fits(at.details["state"], change):
-                return after(self.begin(at.epoch), at.batches)
+                return self._replayed(at)
         elif self._is_in_state:
             restored = copy.deepcopy(holder.state_dict())
             self.set_epoch(at.epoch)
             if checksum(holder.state_dict()) != checksum(restored):  # It has rewound the data.
                 holder.load_state_dict(restored)
         else:
-            return after(self.begin(at.epoch), at.batches)
+            return self._replayed(at)
         # The holder may have passed the state on to a loader of torchdata, which then must not
         # draw the numbers for this epoch again.
         _loader_start.defer([self._holder])
@@ -100,6 +100,14 @@ class ByState(Reader):
     def load_after_pass(self, details: dict[str, Any], change: Change) -> None:
         if "state" in details:
             self._load_if_it_fits(details["state"], change)
+
+    def _replayed(self, at: Position) -> Iterator[Any]:
+        """Begins the epoch again, and drops the batches before `at`."""
+        iterator = self.begin(at.epoch)
+        logger.info("reading %d batches again, to reach the position in the data", at.batches)
+        for _ in itertools.islice(nexts(iterator), at.batches):
+            pass
+        return iterator
 
     def _without_new_seed(self, iterator: Iterator[Any]) -> Iterator[Any]:
         """A `DataLoader` draws a seed for its workers when it creates its iterator, and some
@@ -203,9 +211,9 @@ class ByLoaderState(ByState):
         # `datasets` fails on the state of a buffer from other ranks.
         if change.worlds and (has_buffer or self._has_other_sampler(at.details)):
             self.doubt = cannot_follow(change)
-            return after(self.begin(at.epoch), at.batches)
+            return self._replayed(at)
         if "state" not in at.details and not self._is_in_state:
-            return after(self.begin(at.epoch), at.batches)
+            return self._replayed(at)
         _loader_start.defer(loader)
         saved = at.details.get("state") or loader.state_dict()
         is_indexed = not _data_position.is_stored_in_workers(loader, saved)
@@ -237,7 +245,7 @@ class ByLoaderState(ByState):
         except IndexError as error:
             logger.info("the stream has failed on its own state: %r", error)
         self.data.load_state_dict({})
-        return after(self.begin(at.epoch), at.batches)
+        return self._replayed(at)
 
     def _load(self, state: dict[str, Any]) -> None:
         with _advice.without_arguments():
@@ -253,7 +261,8 @@ class _ReadAhead:
     def __init__(self, loader: Any, context: Context) -> None:
         self._loader = loader
         self._generators = context.generators
-        self._before: dict[str, Any] = {}
+        #: The generators before the newest read.
+        self.before: dict[str, Any] = {}
         #: After a resume: the generators for all that follows the repeated read.
         self._restored: States = {}
         if not loader.num_workers and hasattr(type(loader), _NOTE_STATE):
@@ -267,7 +276,7 @@ class _ReadAhead:
         def method() -> None:
             self._generators.load(self._restored)
             self._restored = {}
-            self._before = watch()
+            self.before = watch()
             getattr(type(loader), _NOTE_STATE)(loader)
 
         def undo() -> None:
@@ -276,9 +285,6 @@ class _ReadAhead:
 
         vars(loader)[_NOTE_STATE] = method
         return undo
-
-    def states(self) -> States:
-        return {name: plain(state) for name, state in self._before.items()}
 
     def repeated(self, before: States) -> Iterator[Any]:
         """The loader's batches, of which the first is read with the generators `before`."""
@@ -319,7 +325,11 @@ class ByPreparedState(Reader):
 
     def details(self, batches: int) -> dict[str, Any]:
         state = self._place.state_dict()
-        return {"state": state["place"], "order": state["order"], "ahead": self._ahead.states()}
+        return {
+            "state": state["place"],
+            "order": state["order"],
+            "ahead": plain(self._ahead.before),
+        }
 
     def resume(self, at: Position, change: Change) -> Iterator[Any]:
         base = self.data.base_dataloader
