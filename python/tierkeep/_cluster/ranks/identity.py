@@ -40,7 +40,7 @@ class Ranks:
 
 
 def detect(rank: int | None, world_size: int | None) -> Ranks:
-    found = _given(rank, world_size) or _torch() or _of_jax() or _launched()
+    found = _given(rank, world_size) or of_process_group() or _launched()
     found = found or Ranks(0, 1, "alone")
     if not 0 <= found.rank < found.world_size:
         raise InvalidError(
@@ -64,17 +64,8 @@ def _given(rank: int | None, world_size: int | None) -> Ranks | None:
 
 def of_process_group() -> Ranks | None:
     """None if neither torch.distributed nor jax.distributed is initialised."""
-    return _torch() or _of_jax()
-
-
-def _torch() -> Ranks | None:
-    group = distributed()
-    if group is None:
-        return None
-    return Ranks(group.get_rank(), group.get_world_size(), "torch.distributed")
-
-
-def _of_jax() -> Ranks | None:
+    if (group := distributed()) is not None:
+        return Ranks(group.get_rank(), group.get_world_size(), "torch.distributed")
     processes = jax_job.processes()
     return None if processes is None else Ranks(*processes, "jax.distributed")
 
