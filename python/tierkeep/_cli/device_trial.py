@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import re
 import shutil
 import time
@@ -15,6 +14,7 @@ from typing import Any, Literal
 import torch
 
 from tierkeep._job.checkpointer import Checkpointer
+from tierkeep._state._encoded import bytes_of
 from tierkeep._state.device import _pinning
 from tierkeep._state.device._cuda import CHECKED_SAVES
 
@@ -168,8 +168,4 @@ class Trial:
 
 
 def _checksums(state: dict[str, Any]) -> dict[str, int]:
-    copies = {name: tensor.cpu().contiguous() for name, tensor in state.items()}
-    return {
-        name: zlib.crc32((ctypes.c_char * copy.nbytes).from_address(copy.data_ptr()))
-        for name, copy in copies.items()
-    }
+    return {name: zlib.crc32(bytes_of(tensor)) for name, tensor in state.items()}
