@@ -47,7 +47,7 @@ def _folder_flags(folders: list[str]) -> list[str]:
     """What `run` and `put` need from Python: the interpreter, `startup`, and the job's name."""
     startup = os.path.join(os.path.dirname(os.path.abspath(__file__)), "startup")
     flags = [f"--python={sys.executable}", f"--startup={startup}"]
-    spec = PathFinder.find_spec("_job_name", [f"{folder}/_settings" for folder in folders])
+    spec = PathFinder.find_spec("_job_name", [f"{folder}/_base/settings" for folder in folders])
     if spec and spec.loader:
         spec.loader.exec_module(module := module_from_spec(spec))
         if name := module.derived(os.environ):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+import _tierkeep_launcher
 import numpy as np
 import pytest
 
@@ -53,6 +54,12 @@ def test_pods_of_one_workload_get_the_same_job_name(pod, hosts, name, tmp_path):
         file.write_text(text)
     env = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "HOSTNAME": pod}
     assert derived(env, tmp_path) == (name and f"kubernetes:a/{name}")
+
+
+def test_the_command_is_given_the_derived_job_name(monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_NAME", "first")
+    monkeypatch.delenv("SLURM_ARRAY_TASK_ID", raising=False)
+    assert "--derived-job=slurm:first" in _tierkeep_launcher._folder_flags(tierkeep.__path__)
 
 
 def test_in_a_shared_folder_only_an_explicit_job_name_mismatch_is_refused(
