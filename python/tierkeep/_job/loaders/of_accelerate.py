@@ -96,18 +96,6 @@ def drop_unseeded_order(loader: Any) -> None:
         loader.load_state_dict({})
 
 
-def lacks_seed(loader: Any) -> str | None:
-    """Why the state of a stateful loader does not have its order, and what helps."""
-    order = Order(loader)
-    is_shuffled = isinstance(order.sampler, sys.modules["torch"].utils.data.RandomSampler)
-    if order.has_seed or not is_shuffled:
-        return None
-    return (
-        "is shuffled without a seed, so a resume reads the rows in another order: use "
-        "DataLoaderConfiguration(use_seedable_sampler=True)"
-    )
-
-
 def fix_positions(changes: Changes) -> None:
     """With several ranks, older releases subtract batches from the position of a stateful loader
     that has not read ahead. A resumed job would train on them again.

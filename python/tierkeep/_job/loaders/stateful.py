@@ -317,8 +317,13 @@ class ByPreparedState(Reader):
         return sampled.batch_size(self.data.base_dataloader)
 
     def weakness(self) -> str | None:
-        why = of_accelerate.lacks_seed(self.data)
-        return f"it {why}" if why else _data_libraries.lost_buffer(self.data.base_dataloader)
+        shuffling = sys.modules["torch"].utils.data.RandomSampler
+        if self._order.has_seed or not isinstance(self._order.sampler, shuffling):
+            return _data_libraries.lost_buffer(self.data.base_dataloader)
+        return (
+            "it is shuffled without a seed, so a resume reads the rows in another order: use "
+            "DataLoaderConfiguration(use_seedable_sampler=True)"
+        )
 
     def can_replay(self) -> bool:
         return False
