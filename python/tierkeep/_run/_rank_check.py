@@ -28,8 +28,8 @@ from pathlib import Path
 from typing import Any
 
 from tierkeep._base import _advice
+from tierkeep._base._files import read, replace
 from tierkeep._base.settings._address import is_url
-from tierkeep._cluster.nodes.place import read, replace
 from tierkeep._cluster.ranks.entries import SharedEntries
 from tierkeep._cluster.ranks.group import listed
 from tierkeep._cluster.ranks.store import until

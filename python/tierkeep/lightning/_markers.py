@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import json
 import os
+from pathlib import Path
 from typing import Any, NamedTuple
 
+from tierkeep._base import _files
 from tierkeep._tierkeep import is_url, parse_address
 from tierkeep.errors import InvalidError
 from tierkeep.lightning import _host
@@ -156,26 +158,17 @@ def _read(at: str, key: str) -> dict[str, Any] | None:
 
 
 def _write(at: str, record: dict[str, Any]) -> None:
-    data = (json.dumps(record) + "\n").encode()
+    text = json.dumps(record) + "\n"
     files = _host.get_filesystem(at)
     if "://" in at:
-        files.pipe(at, data)
+        files.pipe(at, text.encode())
         return
     if os.path.islink(at):
         os.unlink(at)
-    directory = os.path.dirname(os.path.abspath(at))
-    os.makedirs(directory, exist_ok=True)
-    staged = f"{at}.{os.getpid()}.tmp"
-    with open(staged, "wb") as file:
-        file.write(data)
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(staged, at)
-    handle = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)
+    directory = Path(os.path.abspath(at)).parent
+    directory.mkdir(parents=True, exist_ok=True)
+    _files.replace(Path(at), text)
+    _files.sync(directory)
 
 
 def _parent(path: str) -> str:

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from tierkeep import _tierkeep
+from tierkeep._base._files import sync
 from tierkeep._cli.export._stored import TaskCheckpoint
 from tierkeep.errors import CheckpointNotFoundError, CorruptError, InvalidError, TierkeepError
 
@@ -111,18 +112,10 @@ def _staged(to: Path) -> Iterator[Path]:
             if taken := [one for one in names if (to / one).exists()]:
                 raise FileExistsError(f"{to / taken[-1]} already exists: name another folder")
             for path in folder.rglob("*"):
-                _sync(path)
+                sync(path)
             for one in names:
                 (folder / one).rename(to / one)
-        _sync(to)
+        sync(to)
     finally:
         if is_new and not os.listdir(to):
             to.rmdir()
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -11,7 +11,7 @@ import socket
 import struct
 from pathlib import Path
 
-from tierkeep._cluster.nodes.place import read
+from tierkeep._base._files import read
 from tierkeep.errors import InvalidError, UnavailableError
 
 _VARIABLES = ("TIERKEEP_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")

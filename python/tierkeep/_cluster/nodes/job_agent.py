@@ -27,7 +27,8 @@ import threading
 from pathlib import Path
 from typing import IO, Any
 
-from tierkeep._cluster.nodes.place import Place, read, replace
+from tierkeep._base._files import is_locked, read, replace
+from tierkeep._cluster.nodes.place import Place
 from tierkeep._cluster.ranks.store import until
 from tierkeep._tierkeep import __file__ as _EXTENSION
 from tierkeep._tierkeep import agent_peers
@@ -134,12 +135,11 @@ class JobAgent:
     def _is_alive(self) -> bool:
         try:
             with (self._dir / "run.lock").open("r+b") as file:
-                os.lockf(file.fileno(), os.F_TEST, 0)
+                return is_locked(file)
         except (BlockingIOError, PermissionError):
             return True
         except FileNotFoundError:
-            pass
-        return False
+            return False
 
     def peers(self) -> list[str]:
         """The live agents that this one knows. Empty if it does not answer."""

@@ -14,8 +14,9 @@ import logging
 import os
 from pathlib import Path
 
+from tierkeep._base._files import read, replace
 from tierkeep._base.settings._checks import switch
-from tierkeep._cluster.nodes.place import Place, read, replace
+from tierkeep._cluster.nodes.place import Place
 from tierkeep._cluster.ranks.group import listed
 from tierkeep._tierkeep import is_local_folder, parse_path
 from tierkeep.errors import InvalidError

@@ -6,11 +6,11 @@ import contextlib
 import errno
 import os
 import tempfile
-import uuid
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
+from tierkeep._base._files import nearest, read, replace
 from tierkeep._base.settings._address import is_url
 from tierkeep._tierkeep import agent_peers, folder_of, node_facts, settings_for
 
@@ -113,11 +113,6 @@ class Place:
                 replace(marker, folder_id)
 
 
-def nearest(path: Path) -> Path:
-    """`path`, or the nearest folder above it that exists."""
-    return next(folder for folder in (path, *path.parents) if os.path.isdir(folder))
-
-
 def _is_unreadable(file: Path) -> bool:
     try:
         file.read_bytes()
@@ -134,24 +129,3 @@ def _is_broken(home: Path) -> bool:
     except OSError as error:
         return error.errno in (errno.EIO, errno.EROFS)
     return False
-
-
-def read(path: Path) -> str | None:
-    """The text of a file, if it can be read."""
-    try:
-        return path.read_text(errors="replace").strip()
-    except OSError:
-        return None
-
-
-def replace(path: Path, text: str) -> None:
-    """Writes a file so that a reader finds the old text or the new one."""
-    staged = path.with_name(f".{path.name}.{uuid.uuid4().hex}")
-    try:
-        with staged.open("w") as file:
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
-        staged.replace(path)
-    finally:
-        staged.unlink(missing_ok=True)

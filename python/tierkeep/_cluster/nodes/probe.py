@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Literal
 
-from tierkeep._cluster.nodes.place import nearest
+from tierkeep._base._files import is_locked, nearest
 from tierkeep._cluster.ranks.store import until
 from tierkeep._tierkeep import is_local_folder
 
@@ -58,10 +58,7 @@ class Probe:
         if self._made or up is None or up >= len(self._folders):
             return bool(self._made)
         with contextlib.suppress(OSError), (self._folders[up] / self._asked).open("rb") as file:
-            try:
-                os.lockf(file.fileno(), os.F_TEST, 0)
-            except (BlockingIOError, PermissionError):
-                return True
+            return is_locked(file)
         return False
 
     def look(self, up: int | None) -> Sight:
@@ -120,9 +117,7 @@ class Beacon:
                     continue
                 with contextlib.suppress(FileNotFoundError), other.open("r+b") as file:
                     size = len(file.read())
-                    try:
-                        os.lockf(file.fileno(), os.F_TEST, 0)
-                    except (BlockingIOError, PermissionError):
+                    if is_locked(file):
                         seen.append("locked")
                     if sizes.setdefault(other.name, size) < size:
                         seen.append("unlocked")

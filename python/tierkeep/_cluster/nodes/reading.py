@@ -23,11 +23,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from tierkeep._base._files import read
 from tierkeep._base.settings import _address, _agent, _launchers, _names
 from tierkeep._base.settings._core import place_settings
 from tierkeep._cluster.nodes import Nodes, job_agent
 from tierkeep._cluster.nodes.folder import Folder
-from tierkeep._cluster.nodes.place import Place, read
+from tierkeep._cluster.nodes.place import Place
 from tierkeep._cluster.ranks import identity
 from tierkeep._cluster.ranks.group import RANKS_MAX, Group
 from tierkeep._tierkeep import is_local_folder, reader_for, settings_for
