@@ -28,7 +28,7 @@ import os
 import threading
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import torch
 import torch_checkpointing.barriers as host_barriers
@@ -40,11 +40,12 @@ from typing_extensions import Buffer
 from tierkeep._base.settings._address import anywhere
 from tierkeep._base.settings._names import Place, place
 from tierkeep._base.settings._retention import keeping
+from tierkeep._job import storage as runs
+from tierkeep._job.checkpointer import Level
 from tierkeep._restore._builder import Part
 from tierkeep._state.torch._tensors import MADV_HUGEPAGE
 from tierkeep._tierkeep import Found, Reader, join_path
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
-from tierkeep.torch import _runs
 
 logger = logging.getLogger("tierkeep")
 
@@ -112,7 +113,7 @@ class StorageConfig(host.StorageConfig):
     def __init__(
         self,
         *,
-        level: Literal["ram", "peer", "disk", "object"] | None = None,
+        level: Level | None = None,
         temp_dir_prefix: str = "tmp_",
         ram_dir: str | os.PathLike[str] | None = None,
         storage_options: Mapping[str, str] | None = None,
@@ -237,14 +238,13 @@ class Storage(host.Storage):
                 "ram_dir": self._config.ram_dir,
                 "storage_options": self._config.storage_options,
             }
-            ckpt = _runs.handle(at.run, *who, None, options, explicit=False, adapter=__name__).ckpt
-            _runs.make_room(ckpt, at.run, at.step, _runs.newest_seen(at.run, at.step))
+            known = runs.open_run(__name__, at.run, *who, options)
+            known.make_room(at.step, runs.newest_seen(at.run, at.step))
             tensors = {name: _tensor(data) for name, data in files.items()}
             # All ranks wait for this step, and no rank skips a save with a tag.
-            save = ckpt.save(at.step, {_FILES: tensors}, tags=[__name__])
-            level = self._config.level or _runs.default_level(save)
-            save.wait(level, timeout_s)
-            _runs.note(at.run, [at.step])
+            save = known.ckpt.save(at.step, {_FILES: tensors}, tags=[__name__])
+            runs.wait(save, self._config.level, timeout_s)
+            runs.seen_steps(at.run)[at.step] = known.attempt
             self._committed = at
 
     def mkdir(self, path: Path, recursive: bool = True) -> None:
@@ -295,7 +295,7 @@ class Storage(host.Storage):
         """
         at, name = self._file(path)
         folder = self._folder(at)
-        _runs.note(at.run, [folder.step])
+        runs.seen_steps(at.run)[folder.step] = folder.attempt
         return folder.open(name)
 
     def exists(self, path: Path) -> bool:
@@ -448,7 +448,7 @@ class _Folder:
 
     def __init__(self, at: Place, shards: list[Found]) -> None:
         self._at = at
-        self.step = shards[0].step
+        self.step, self.attempt = shards[0].step, shards[0].attempt
         self.files: dict[str, tuple[Found, str, int]] = {}
         for found in shards:
             table = found.tensors

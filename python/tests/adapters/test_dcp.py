@@ -24,7 +24,8 @@ from torch.distributed.checkpoint.state_dict_loader import _load_state_dict_from
 from versions import needs
 
 import tierkeep
-from tierkeep.torch import StorageReader, StorageWriter, _runs
+from tierkeep._job import storage
+from tierkeep.torch import StorageReader, StorageWriter
 
 logging.getLogger("c10d-NullHandler-dcp_logger").setLevel(logging.WARNING)  # It tells each call.
 
@@ -34,8 +35,8 @@ pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 @pytest.fixture(autouse=True)
 def closed() -> Iterator[None]:
     yield
-    _runs.close_all()
-    _runs._seen.clear()
+    storage.close_all()
+    storage._seen.clear()
 
 
 def state() -> dict[str, Any]:
@@ -100,7 +101,7 @@ def test_file_system_writer_arguments_are_accepted(run: Path) -> None:
     for step in (1, 2):
         dcp.save(state(), storage_writer=writer)
         assert StorageReader(run).read_metadata().storage_meta is not None
-        assert step in [info.step for info in _runs.opened(str(run)).ckpt.steps()]
+        assert step in [info.step for info in storage.opened(str(run)).ckpt.steps()]
     with pytest.raises(tierkeep.InvalidError, match="_extensions"):
         StorageWriter(run, _extensions=[object()])
 
@@ -199,7 +200,7 @@ def test_cached_dcp_plans_still_write_new_data(run: Path) -> None:
 def test_a_checkpointer_reads_what_dcp_saved_and_the_other_way_round(run: Path) -> None:
     saved = state()
     dcp.save(saved, storage_writer=StorageWriter(run / "step-1"))
-    _runs.close_all()
+    storage.close_all()
     assert same(tierkeep.load(run, include=["model", "half"])["half"], saved["half"].contiguous())
     full = empty(saved)
     with tierkeep.Checkpointer(run) as ckpt:
@@ -238,7 +239,7 @@ def test_state_mismatch_error_names_the_path(run: Path) -> None:
 def test_corrupt_byte_fails_the_load(run: Path) -> None:
     """torch's own format loads a flipped bit."""
     dcp.save({"w": torch.ones(4096)}, storage_writer=StorageWriter(run))
-    _runs.close_all()
+    storage.close_all()
     payload = next(run.glob("0*/*/*.safetensors"))
     data = bytearray(payload.read_bytes())
     data[-100] ^= 1
@@ -253,7 +254,7 @@ def test_saving_after_loading_an_older_step_abandons_the_newer_steps(
 ) -> None:
     for step in (1, 2, 3):
         dcp.save({"w": torch.full((2,), step)}, storage_writer=StorageWriter(run / f"step-{step}"))
-    _runs.close_all()
+    storage.close_all()
     found = {"w": torch.zeros(2, dtype=torch.int64)}
     dcp.load(found, storage_reader=StorageReader(run / "step-2"))
     assert found["w"].tolist() == [2, 2]
@@ -310,8 +311,8 @@ ALONE = """
         assert summarize(again) == summarize(state), again
         again = fresh(state)
         dist.barrier()
-        from tierkeep.torch import _runs
-        _runs.close_all()
+        from tierkeep._job import storage
+        storage.close_all()
         with tierkeep.Checkpointer(run) as ckpt:
             ckpt.restore(again)
         assert summarize(again) == summarize(state), again

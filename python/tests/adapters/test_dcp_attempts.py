@@ -19,8 +19,9 @@ from torch.distributed.checkpoint.planner import LoadPlan
 from versions import needs
 
 import tierkeep
+from tierkeep._job import storage
 from tierkeep._tierkeep import Reader
-from tierkeep.torch import StorageReader, StorageWriter, _runs
+from tierkeep.torch import StorageReader, StorageWriter, _writer
 
 logging.getLogger("c10d-NullHandler-dcp_logger").setLevel(logging.WARNING)  # It tells each call.
 
@@ -29,9 +30,9 @@ pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
 def reopen() -> None:
     """As a new process is."""
-    _runs.close_all()
-    _runs._seen.clear()
-    _runs._delegated.clear()
+    storage.close_all()
+    storage._seen.clear()
+    _writer._delegated.clear()
 
 
 @pytest.fixture(autouse=True)
@@ -66,20 +67,21 @@ def test_load_fails_if_ranks_choose_different_checkpoints(run: Path) -> None:
 REOPENED = """
     import sys
     import torch, torch.distributed as dist, torch.distributed.checkpoint as dcp
-    from tierkeep.torch import StorageWriter, _runs
+    from tierkeep._job import storage
+    from tierkeep.torch import StorageWriter
 
     run = sys.argv[1]
     dist.init_process_group("gloo")
     for step, closes in ((1, None), (2, 1), (3, 0), (4, None)):
         if closes == dist.get_rank():
-            _runs.close_all()
+            storage.close_all()
         state = {"w": torch.full((3,), float(step))}
         writer = StorageWriter(f"{run}/step-{step}", timeout_s=30, keep_last=9)
         dcp.save(state, storage_writer=writer)
     for value in (7.0, 5.0):
         writer = StorageWriter(f"{run}/step-5", timeout_s=30, keep_last=9)
         dcp.save({"w": torch.full((3,), value)}, storage_writer=writer)
-    _runs.close_all()
+    storage.close_all()
     dist.destroy_process_group()
 """
 
@@ -164,7 +166,7 @@ def test_reopened_run_continues_from_the_last_save_of_this_process(
     dcp.load(state, storage_reader=StorageReader(run / "step-1"))
     save(run, 2)
     save(run, 3)
-    _runs.close_all()
+    storage.close_all()
     save(run, 4)
     assert lineage(run) == [1, 2, 3, 4]
     assert tierkeep.load(run, 4)["w"].tolist() == [4.0] * 3
@@ -179,7 +181,7 @@ def test_cached_dcp_plan_does_not_determine_the_resume_step(run: Path) -> None:
     dcp.load(state, storage_reader=StorageReader(run / "step-1"))
     for step in (5, 6, 7, 8):
         if step == 8:
-            _runs.close_all()
+            storage.close_all()
         planner = DefaultSavePlanner(enable_plan_caching=True)
         writer = StorageWriter(run / f"step-{step}", keep_last=9)
         dcp.save(state, storage_writer=writer, planner=planner)

@@ -20,7 +20,8 @@ from torch.distributed.checkpoint.default_planner import (
 from torch.distributed.checkpoint.state_dict_loader import _load_state_dict
 from versions import has
 
-from tierkeep.torch import StorageReader, StorageWriter, _runs
+from tierkeep._job import storage
+from tierkeep.torch import StorageReader, StorageWriter
 
 logging.getLogger("c10d-NullHandler-dcp_logger").setLevel(logging.WARNING)  # It tells each call.
 
@@ -30,8 +31,8 @@ pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 @pytest.fixture(autouse=True)
 def closed() -> Iterator[None]:
     yield
-    _runs.close_all()
-    _runs._seen.clear()
+    storage.close_all()
+    storage._seen.clear()
 
 
 def save(path: Path, state: dict[str, Any]) -> None:

@@ -20,9 +20,10 @@ from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader, Fsspec
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 import tierkeep
+from tierkeep._job import storage
 from tierkeep._state._sharded import Box, Pieces
 from tierkeep._weights import _dcp_steps
-from tierkeep.torch import StorageReader, StorageWriter, _runs, _titan
+from tierkeep.torch import StorageReader, StorageWriter, _titan
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
@@ -30,8 +31,8 @@ pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 @pytest.fixture(autouse=True)
 def closed() -> Iterator[None]:
     yield
-    _runs.close_all()
-    _runs._seen.clear()
+    storage.close_all()
+    storage._seen.clear()
 
 
 def state(at: float = 0.0) -> dict[str, Any]:
@@ -242,12 +243,12 @@ def test_retention_matches_the_torchtitan_checkpoint_manager(
     for step in range(1, 7):
         manager.save(step)
     fsspec.filesystem("tierkeep").rm(f"{run}/step-3", recursive=True)
-    _runs.close_all()
+    storage.close_all()
     assert [info.step for info in tierkeep.steps(run)] == [1, 4, 5, 6]
 
 
 def test_every_named_step_stays_without_a_manager(run: Path) -> None:
     for step in range(1, 6):
         dcp.save(state(), checkpoint_id=f"tierkeep://{run}/step-{step}")
-    _runs.close_all()
+    storage.close_all()
     assert [info.step for info in tierkeep.steps(run)] == [1, 2, 3, 4, 5]

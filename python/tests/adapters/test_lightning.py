@@ -35,12 +35,12 @@ from versions import has
 
 import tierkeep
 import tierkeep.lightning
+from tierkeep._job import storage
 from tierkeep._run import _stop
 from tierkeep._state.torch._trainable import Trainable
 from tierkeep.lightning import (
     CheckpointCallback,
 )
-from tierkeep.torch import _runs
 
 JOB = (SUPPORT / "lightning_job.py").read_text()
 
@@ -61,7 +61,7 @@ pytestmark = [
 @pytest.fixture(autouse=True)
 def closed() -> Iterator[None]:
     yield
-    _runs.close_all()
+    storage.close_all()
 
 
 class Rows(Dataset[torch.Tensor]):

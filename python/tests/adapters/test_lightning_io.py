@@ -20,12 +20,12 @@ from torch import nn
 
 import tierkeep
 import tierkeep.lightning
+from tierkeep._job import storage
 from tierkeep.lightning import (
     CheckpointIO,
     _markers,
     load_from_checkpoint,
 )
-from tierkeep.torch import _runs
 
 
 def checkpointed(
@@ -160,7 +160,7 @@ def test_killed_process_leaves_no_stale_checkpoint_pin(
         if removes:
             CheckpointIO(run / "steps").remove_checkpoint(run / "20.ckpt")
         save(50, "20.ckpt")
-    _runs.close_all()
+    storage.close_all()
     moved = run.rename(run.with_name("moved"))  # What a note says holds there, too.
     save(60, "link.ckpt", moved)  # What a link named has its own name still.
     named = [json.loads((moved / name).read_text())["step"] for name in names(moved)]

@@ -27,7 +27,8 @@ from versions import needs
 
 import tierkeep
 import tierkeep.orbax
-from tierkeep.orbax import Handler, Restore, Save, _places, _runs
+from tierkeep._job import storage
+from tierkeep.orbax import Handler, Restore, Save, _places
 
 
 @pytest.fixture
@@ -476,7 +477,7 @@ def test_orbax_deletes_no_run_when_it_cleans_up(
         if released:  # As tierkeep 0.1.0 wrote it.
             for name in ("arrays", "tierkeep"):
                 (root / name / "commit_success.txt").unlink(missing_ok=True)
-        monkeypatch.setattr(_runs, "_seen", {})  # As a process of its own.
+        monkeypatch.setattr(storage, "_seen", {})  # As a process of its own.
         with begun() as one:
             one.wait_until_finished()
             one.save(2 + released, args=Save(made(2 + released)))  # Waits for the clean-up.
@@ -503,7 +504,7 @@ def test_process_continues_from_the_step_it_restored(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     saved(root, 1, 2, 3)
-    monkeypatch.setattr(_runs, "_seen", {})  # As a process of its own.
+    monkeypatch.setattr(storage, "_seen", {})  # As a process of its own.
     with manager(root) as one:
         state = one.restore(1, args=Restore(made(0)))
         one.save(4, args=Save({**state, "step": 4}))

@@ -17,9 +17,10 @@ from polling import until_idle
 from test_deepspeed import MODEL, save, w_of
 
 import tierkeep
+from tierkeep._job import storage
 from tierkeep.deepspeed import CheckpointEngine
 from tierkeep.lightning import CheckpointIO, load_from_checkpoint
-from tierkeep.torch import StorageReader, StorageWriter, _runs
+from tierkeep.torch import StorageReader, StorageWriter
 
 
 class Machine:
@@ -56,11 +57,11 @@ class Machine:
 @pytest.fixture
 def machine(tmp_path: Path, ram: Path) -> Iterator[Machine]:
     yield Machine(tmp_path, ram)
-    _runs.close_all()
+    storage.close_all()
 
 
 def opened(machine: Machine) -> tierkeep.Checkpointer:
-    known = _runs.opened(machine.url)
+    known = storage.opened(machine.url)
     assert known is not None
     return known.ckpt
 

@@ -22,15 +22,15 @@ from torch_checkpointing.checkpoint_writer import CheckpointWriterConfig
 from torch_checkpointing.config import SyncCheckpointSaverConfig
 
 import tierkeep
-from tierkeep.torch import _runs
+from tierkeep._job import storage as runs
 from tierkeep.torch_checkpointing import StorageConfig, configured, newest
 
 
 @pytest.fixture(autouse=True)
 def closed() -> Iterator[None]:
     yield
-    _runs.close_all()
-    _runs._seen.clear()
+    runs.close_all()
+    runs._seen.clear()
 
 
 def state(at: float) -> dict[str, Any]:
@@ -137,11 +137,11 @@ def test_job_continues_from_the_older_step_that_it_loaded(run: Path) -> None:
     manager = CheckpointManager(configured(CheckpointManager.Config.with_sync_save(), keep_last=9))
     for step in (10, 20, 30):
         manager.save(str(run / f"step_{step}"), state(step))
-    _runs.close_all()
-    _runs._seen.clear()
+    runs.close_all()
+    runs._seen.clear()
     manager.load(str(run / "step_10"), into=state(0))
     manager.save(str(run / "step_40"), state(40))
-    _runs.close_all()
+    runs.close_all()
     with tierkeep.Checkpointer(run) as ckpt:
         assert [info.step for info in ckpt.steps() if info.in_lineage] == [10, 40]
 

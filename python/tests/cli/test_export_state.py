@@ -21,9 +21,9 @@ from versions import has
 import tierkeep
 import tierkeep.torch
 import tierkeep.transformers
+from tierkeep._job import storage
 from tierkeep._state import _trainer_log
 from tierkeep.accelerate._compat import _skip_within_epoch
-from tierkeep.torch import _runs
 
 pytestmark = pytest.mark.slow
 
@@ -109,7 +109,7 @@ def test_exported_state_resumes_with_dcp(run, tmp_path, kind):
     dcp.save(for_dcp(trained(run, kind)), checkpoint_id=tmp_path / "own")
     assert export_here(run, tmp_path / "own", "--state") == 1
     assert resumed(exported(run, "--state")) == resumed(tmp_path / "own")
-    _runs.close_all()
+    storage.close_all()
 
 
 def trainer_of(kind, folder, **settings):

@@ -12,7 +12,7 @@ import torch.distributed.checkpoint as dcp
 
 import tierkeep.torch
 from tierkeep._cluster.nodes import reading
-from tierkeep.torch import _runs
+from tierkeep._job import storage
 
 rank = int(os.environ["RANK"])
 answers = os.fdopen(os.dup(1), "w")
@@ -40,7 +40,7 @@ class Dcp:
     def save(self, step, level):
         state = {f"w{rank}": torch.full((9,), 100.0 * step + rank)}
         dcp.save(state, checkpoint_id=f"tierkeep://{self.run}/step-{step}")
-        _runs.opened(self.run).ckpt.wait_all(level, 60)
+        storage.opened(self.run).ckpt.wait_all(level, 60)
 
 
 class Orbax:

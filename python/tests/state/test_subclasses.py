@@ -20,8 +20,9 @@ from torch.distributed.tensor import DTensor, Shard
 
 import tierkeep
 from tierkeep._cli.rehearse import digest
+from tierkeep._job import storage
 from tierkeep._state import _non_finite, _sharded
-from tierkeep.torch import StorageReader, StorageWriter, _runs, training_state
+from tierkeep.torch import StorageReader, StorageWriter, training_state
 
 #: For each kind of job: how the weights are converted, the optimizer, and the rows of the weight.
 #: torchao quantizes a shard of 4096 elements or more, if its blocks divide the shard.
@@ -86,7 +87,7 @@ class Job:
             dcp.save(self.state(way), checkpoint_id=path)
         elif way == "dcp":
             dcp.save(self.state(way), storage_writer=StorageWriter(f"{path}/step-2", level="disk"))
-            _runs.close_all()
+            storage.close_all()
         else:
             with tierkeep.Checkpointer(path) as ckpt:
                 ckpt.save(2, self.state(way)).wait("disk", 60)

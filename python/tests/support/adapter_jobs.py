@@ -104,14 +104,14 @@ def lightning_io(run, hook, **options):
 
 
 def _saves(hook, save):
-    from tierkeep.torch import _runs
+    from tierkeep._job import storage
 
     try:
         for step in LOSSES:
             hook(step)
             save(step, {"model": _model()[0].state_dict()})
     finally:
-        _runs.close_all()
+        storage.close_all()
 
 
 def dcp(run, hook, **options):

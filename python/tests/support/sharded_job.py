@@ -34,7 +34,7 @@ from torch.distributed.tensor.parallel import (
 
 import tierkeep
 import tierkeep.torch
-from tierkeep.torch import _runs
+from tierkeep._job import storage
 
 #: Sizes that no number of ranks here divides evenly.
 WIDTH, HIDDEN = 7, 10
@@ -161,7 +161,7 @@ class Job:
             reports = self.look()
         self.go_on()
         dcp.save(state(), storage_writer=tierkeep.torch.StorageWriter(self.run))
-        _runs.close_all()
+        storage.close_all()
         return step, reports
 
 

@@ -15,6 +15,7 @@ from torch import nn
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict
 
 import tierkeep
+from tierkeep._job import storage
 from tierkeep.torch import StorageReader, StorageWriter, training_state
 from tierkeep.transformers import CheckpointCallback
 
@@ -175,7 +176,7 @@ def test_storage_reader_loads_both_native_dcp_and_tierkeep_checkpoints(run):
     with pytest.raises(dcp.CheckpointException) as caught:
         read(run / "step-7")
     assert "without rank=" not in str(caught.value)
-    tierkeep.torch._runs.opened(str(run)).ckpt.close()
+    storage.opened(str(run)).ckpt.close()
 
 
 @pytest.mark.slow

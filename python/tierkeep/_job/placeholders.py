@@ -9,53 +9,45 @@ has the step. Waiting for the most durable tier would stall training, so instead
 
 from __future__ import annotations
 
-import dataclasses
 import logging
-import weakref
 from collections.abc import Iterable
 
 from tierkeep._base._facts import StepInfo
-from tierkeep._job.checkpointer import Checkpointer
 from tierkeep._tierkeep import Save
 
 logger = logging.getLogger("tierkeep")
 
 
-@dataclasses.dataclass(slots=True)
-class _Followed:
-    durable_step: int = -1
-    under_way: list[Save] = dataclasses.field(default_factory=list)
-    #: The steps whose saves have ended without reaching the most durable tier.
-    missed: set[int] = dataclasses.field(default_factory=set)
+class Durability:
+    """How far the saves of a run have come that replace placeholders."""
 
+    def __init__(self, *, has_bucket: bool) -> None:
+        self._has_bucket = has_bucket
+        self._durable_step = -1
+        self._under_way: list[Save] = []
+        #: The steps whose saves have ended without reaching the most durable tier.
+        self._missed: set[int] = set()
 
-_followed: weakref.WeakKeyDictionary[Checkpointer, _Followed] = weakref.WeakKeyDictionary()
+    def follow(self, save: Save) -> None:
+        """Lets `durable_step` count `save`."""
+        self._under_way.append(save)
 
+    def durable_step(self) -> int:
+        """The newest followed step that has reached the most durable tier, or -1. Never waits."""
+        for save in list(self._under_way):
+            now = save.progress()
+            is_durable = now.object if self._has_bucket else now.disk
+            if is_durable:
+                self._durable_step = max(self._durable_step, save.step)
+            elif now.done:
+                self._missed.add(save.step)
+            if is_durable or now.done:
+                self._under_way.remove(save)
+        return self._durable_step
 
-def follow(ckpt: Checkpointer, save: Save) -> None:
-    """Lets `durable_step` count `save`."""
-    _followed.setdefault(ckpt, _Followed()).under_way.append(save)
-
-
-def durable_step(ckpt: Checkpointer) -> int:
-    """The newest followed step that has reached the run's most durable tier, or -1. Never waits."""
-    followed = _followed.setdefault(ckpt, _Followed())
-    has_bucket = "object" in ckpt.settings
-    for save in list(followed.under_way):
-        now = save.progress()
-        is_durable = now.object if has_bucket else now.disk
-        if is_durable:
-            followed.durable_step = max(followed.durable_step, save.step)
-        elif now.done:
-            followed.missed.add(save.step)
-        if is_durable or now.done:
-            followed.under_way.remove(save)
-    return followed.durable_step
-
-
-def may_go(ckpt: Checkpointer, step: int, successor: int) -> bool:
-    """Whether a job that has lost its machine would not need `step`, which `successor` replaces."""
-    return durable_step(ckpt) >= successor or step in _followed[ckpt].missed
+    def may_go(self, step: int, successor: int) -> bool:
+        """Whether a job that loses its machine would not need `step`, given its `successor`."""
+        return self.durable_step() >= successor or step in self._missed
 
 
 def stand_in(steps: Iterable[StepInfo], lost: int, tag: str | None = None) -> StepInfo | None:

@@ -9,7 +9,7 @@ import logging
 import os
 import re
 from collections.abc import Callable, Collection
-from typing import Any, Literal
+from typing import Any
 
 import torch
 from deepspeed.runtime.checkpoint_engine import TorchCheckpointEngine
@@ -24,18 +24,16 @@ from tierkeep._base.settings._address import anywhere
 from tierkeep._base.settings._retention import keeping
 from tierkeep._cluster.ranks.group import of_first_rank
 from tierkeep._job import placeholders
-from tierkeep._job.checkpointer import Checkpointer, driver
+from tierkeep._job.checkpointer import Checkpointer, Level
+from tierkeep._job.storage import OpenRun
 from tierkeep._tierkeep import Reader, parse_address
 from tierkeep.deepspeed import _files, _values
 from tierkeep.deepspeed._compat import check_engine, committed_tag, read_with
 from tierkeep.deepspeed._reading import OWN, CheckpointShards, tag_of
 from tierkeep.deepspeed._repartition import Repartition, repartition
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
-from tierkeep.torch import _runs
 
 logger = logging.getLogger("tierkeep")
-
-Level = Literal["ram", "peer", "disk", "object"]
 
 
 def attach(
@@ -201,11 +199,11 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
             )
         self.name = "tierkeep"
         self.ckpt = Checkpointer(destination, **keeping(None, options))
-        driver(self.ckpt).missing.close()
         ignored = _ignored.STORAGE | _ignored.OVERLAP | _ignored.MODEL
         del ignored["stop_signals"]  # The script may call `ckpt.stop_requested`.
         _ignored.warn("DeepSpeed", self.ckpt.rank, options, ignored)
         self._run = parse_address(destination)
+        self._known = OpenRun(self._run, self.ckpt)
         self._own = own
         self._step = step
         self._level = level
@@ -310,10 +308,9 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
 
     def tags(self) -> dict[str, int]:
         """The tags of all checkpoints that are complete, with their steps, oldest first."""
-        reader = driver(self.ckpt).reader()
-        infos = [info for info in self.ckpt.steps() if info.complete and info.in_lineage]
+        reader = self._known.reader()
         tags = {}
-        for info in infos:
+        for info in self._known.lineage():
             try:
                 found = reader.choose_for(self.ckpt.rank, info.step, info.attempt)
             except CheckpointNotFoundError:
@@ -339,10 +336,10 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
             newest = max(known.values())
             step = None if known[tag] == newest else known[tag]
         self._glance = None
-        found = driver(self.ckpt).find(step, rollback=step is not None, accept_older=accept_older)
+        found = self._known.find(step, rollback=step is not None, accept_older=accept_older)
         if found is None:
             return None
-        self._reading = CheckpointShards(self._run, found, driver(self.ckpt).reader())
+        self._reading = CheckpointShards(self._run, found, self._known.reader())
         tag = tag_of(found)
         self._saved = (found.step, tag)
         self._loaded = None
@@ -381,7 +378,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
             return
         if self._reading is None:
             raise InvalidError("call load_checkpoint before restore_own")
-        driver(self.ckpt).fill_part(self._reading.found, {OWN: self._own}, [OWN])
+        self._known.fill_part(self._reading.found, {OWN: self._own}, [OWN])
 
     def repartition(self) -> None:
         """If the checkpoint has another number of ranks, makes this rank's optimizer
@@ -418,7 +415,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         hint: int | None = None,
     ) -> Any:
         return reading.load(
-            name, hint, driver(self.ckpt).allow_pickle, self.ckpt.settings["threads"], keys
+            name, hint, self._known.allow_pickle, self.ckpt.settings["threads"], keys
         )
 
     def _open(self, directory: str) -> CheckpointShards:
@@ -429,9 +426,9 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         ours = _same(place.run, self._run)
         if known is None or known.found.step != place.step or not _same(known.run, place.run):
             if ours:
-                reader = driver(self.ckpt).reader()
+                reader = self._known.reader()
             else:
-                ram_dir, options = driver(self.ckpt).ram_dir, self._storage_options
+                ram_dir, options = self._known.ram_dir, self._storage_options
                 reader = Reader(anywhere(place.run, options), ram_dir, dict(options or {}))
             try:
                 found = reader.choose_for(self.ckpt.rank, place.step)
@@ -455,8 +452,8 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
 
     def _stand_in(self, directory: str, lost: int) -> StepInfo | None:
         """Any checkpoint may stand for `latest`, but only one with the same tag for another tag."""
-        steps = self.ckpt.steps()
-        if any(info.complete and info.in_lineage and info.step > lost for info in steps):
+        steps = self._known.lineage()
+        if any(info.step > lost for info in steps):
             return None  # The step was deleted on purpose.
         tag = None if _files.is_latest(directory) else os.path.basename(directory)
         return placeholders.stand_in(steps, lost, tag)
@@ -467,12 +464,13 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         """
         loaded, self._loaded = self._loaded, None
         if loaded is None:
-            _runs.begin(self.ckpt, self._run, step, None)
+            if not self._known.has_begun:
+                self._known.make_room(step, None)
             return
-        back = driver(self.ckpt).has_begun or loaded[0] != self.ckpt.latest_step()
+        back = self._known.has_begun or loaded[0] != self.ckpt.latest_step()
         if back:
             logger.warning("%s resumes from %s and abandons newer steps", self._run, loaded[1])
-        driver(self.ckpt).find(loaded[0] if back else None, rollback=back)
+        self._known.find(loaded[0] if back else None, rollback=back)
         self._saved = loaded
 
 

@@ -10,14 +10,13 @@ from __future__ import annotations
 import contextlib
 import os
 
-from tierkeep._job import placeholders
-from tierkeep._job.checkpointer import Checkpointer, driver
+from tierkeep._job.storage import OpenRun
 from tierkeep.errors import CheckpointNotFoundError
 from tierkeep.lightning import _host, _markers
 from tierkeep.lightning._markers import Change, Marker
 
 
-def write(ckpt: Checkpointer, note: str, path: str, marker: Marker, before: Marker | None) -> None:
+def write(run: OpenRun, note: str, path: str, marker: Marker, before: Marker | None) -> None:
     """Makes `path` name `marker`. `before` is the checkpoint of the same run that it names now."""
     path = _markers.absolute(path)
     changes = _markers.read_note(note)
@@ -25,20 +24,20 @@ def write(ckpt: Checkpointer, note: str, path: str, marker: Marker, before: Mark
     steps = [marker.step] if before is None or is_lost else [marker.step, before.step]
     changes = [one._replace(removes=False) if one.path == path else one for one in changes]
     _markers.write_note(note, [*changes, Change(path, steps, marker.step)])
-    ckpt.pin(marker.step)
+    run.ckpt.pin(marker.step)
     _markers.write(path, marker)
-    settle(ckpt, note)
+    settle(run, note)
 
 
-def remove(ckpt: Checkpointer, note: str, path: str, marker: Marker) -> None:
+def remove(run: OpenRun, note: str, path: str, marker: Marker) -> None:
     """Removes `path`, which names `marker`, once the newest save can take its place."""
     path = _markers.absolute(path)
     changes = _markers.read_note(note)
     if not any(change.path == path and change.is_lost for change in changes):
-        newest = driver(ckpt).newest_step
-        successor = newest if driver(ckpt).has_begun and newest > marker.step else -1
+        newest = run.newest_step
+        successor = newest if run.has_begun and newest > marker.step else -1
         _markers.write_note(note, [*changes, Change(path, [marker.step], successor, removes=True)])
-    settle(ckpt, note)
+    settle(run, note)
 
 
 def is_unfinished(path: str, marker: Marker) -> bool:
@@ -47,9 +46,9 @@ def is_unfinished(path: str, marker: Marker) -> bool:
     return (_markers.absolute(path), marker.step) in {(one.path, one.step) for one in changes}
 
 
-def settle(ckpt: Checkpointer, note: str) -> None:
+def settle(run: OpenRun, note: str) -> None:
     """Finishes the changes whose step is in the most durable tier."""
-    durable = placeholders.durable_step(ckpt)
+    durable = run.durability.durable_step()
     changes = _markers.read_note(note)
     due = [change for change in changes if change.step <= durable]
     waiting = [change for change in changes if change.step > durable]
@@ -61,22 +60,22 @@ def settle(ckpt: Checkpointer, note: str) -> None:
         for step in change.steps:
             if step not in needed and (named is None or named.step != step):
                 with contextlib.suppress(CheckpointNotFoundError):  # Both are gone already.
-                    ckpt.unpin(step)
+                    run.ckpt.unpin(step)
     if due:
         _markers.write_note(note, waiting)
 
 
-def undo_lost(ckpt: Checkpointer, note: str) -> None:
+def undo_lost(run: OpenRun, note: str) -> None:
     """Undoes the changes whose step the run does not have. Call it before each save, which may get
     the number of a lost step.
     """
     changes = _markers.read_note(note)
-    newest = driver(ckpt).newest_step
+    newest = run.newest_step
     lost = [change for change in changes if change.step > newest and not change.is_lost]
     if not lost:
         return
     kept = [change for change in changes if change not in lost]
-    attempts = {it.step: it.attempt for it in ckpt.steps() if it.complete and it.in_lineage}
+    attempts = {it.step: it.attempt for it in run.lineage()}
     for path in sorted({change.path for change in lost if not change.removes}):
         steps = {step for change in lost if change.path == path for step in change.steps}
         named = None if os.path.islink(path) else _markers.read(path)

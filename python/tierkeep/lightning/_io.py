@@ -13,14 +13,13 @@ from tierkeep._base._notes import add_note
 from tierkeep._base.settings._checks import names
 from tierkeep._base.settings._retention import keeping
 from tierkeep._cluster.nodes.folder import homes
-from tierkeep._job import placeholders
-from tierkeep._job.checkpointer import Level, driver
+from tierkeep._job import placeholders, storage
+from tierkeep._job.checkpointer import Level
 from tierkeep._run._load import load, steps
-from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
+from tierkeep.errors import CheckpointNotFoundError, InvalidError
 from tierkeep.lightning import _changes, _host, _markers
 from tierkeep.lightning._compat import load_options, module_from
 from tierkeep.lightning._hyperparameters import check_complete, with_configs, without_code
-from tierkeep.torch import _runs
 
 
 class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
@@ -109,26 +108,23 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
                 "give storage_options to tierkeep.lightning.CheckpointIO(...) instead"
             )
         run = _markers.run_of(path, self._destination)
-        ckpt = self._handle(run)
-        if not driver(ckpt).has_begun:
-            driver(ckpt).find()
+        known = self._handle(run)
+        if not known.has_begun:
+            known.find()
         note = self._note(run, path)
-        _changes.undo_lost(ckpt, note)
-        step = max(int(checkpoint.get("global_step", 0)), driver(ckpt).newest_step + 1)
+        _changes.undo_lost(known, note)
+        step = max(int(checkpoint.get("global_step", 0)), known.newest_step + 1)
         tree = without_code(checkpoint, self._allow_pickle, self._warned)
-        save = ckpt.save(step, tree, tags=[os.path.basename(os.fspath(path))])
-        placeholders.follow(ckpt, save)
-        level = self._level or _runs.default_level(save)
-        save.wait(level, self._timeout_s)
-        attempt = driver(ckpt).attempt
-        assert attempt is not None
+        save = known.ckpt.save(step, tree, tags=[os.path.basename(os.fspath(path))])
+        known.durability.follow(save)
+        storage.wait(save, self._level, self._timeout_s)
         # If `path` is a link, the checkpoint behind it also has another name, which stays.
         before = None if os.path.islink(path) else _markers.read(path)
         replaces = before is not None and os.path.realpath(before.run) == os.path.realpath(run)
-        marker = _markers.Marker(run, step, attempt)
-        _changes.write(ckpt, note, os.fspath(path), marker, before if replaces else None)
+        marker = _markers.Marker(run, step, known.attempt)
+        _changes.write(known, note, os.fspath(path), marker, before if replaces else None)
         if before is not None and not replaces:
-            self._handle(before.run).unpin(before.step)
+            self._handle(before.run).ckpt.unpin(before.step)
 
     def load_checkpoint(
         self,
@@ -220,8 +216,8 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         if marker is None:
             _host.TorchCheckpointIO().remove_checkpoint(path)
             return
-        ckpt = self._handle(marker.run)
-        _changes.remove(ckpt, self._note(marker.run, path), os.fspath(path), marker)
+        known = self._handle(marker.run)
+        _changes.remove(known, self._note(marker.run, path), os.fspath(path), marker)
 
     def teardown(self) -> None:
         """Waits until the newest checkpoints are on disk, or in the bucket, and
@@ -229,19 +225,17 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         """
         while self._used:
             run, notes = self._used.popitem()
-            known = _runs.opened(run)
+            known = storage.opened(run)
             if known is None:
                 continue
-            with contextlib.closing(known.ckpt) as ckpt:
+            with contextlib.closing(known.ckpt):
                 for note in filter(_markers.read_note, notes):
-                    with contextlib.suppress(TierkeepError):  # `close` reports it.
-                        ckpt.wait_all(timeout_s=self._timeout_s)
-                    _changes.settle(ckpt, note)
+                    known.wait_before_close(self._timeout_s)
+                    _changes.settle(known, note)
 
-    def _handle(self, run: str) -> Any:
+    def _handle(self, run: str) -> storage.OpenRun:
         self._used.setdefault(run, set())
-        options = keeping(1, self._options)
-        return _runs.handle(run, 0, 1, None, options, explicit=False, adapter="CheckpointIO").ckpt
+        return storage.open_run("CheckpointIO", run, 0, 1, keeping(1, self._options))
 
     def _note(self, run: str, path: str | os.PathLike[str]) -> str:
         note = _markers.note_of(run, path)

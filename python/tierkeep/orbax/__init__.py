@@ -24,7 +24,7 @@ with _versions.importing(__name__, "orbax-checkpoint", "jax"):
     from tierkeep.orbax import _cleanup, _lost
     from tierkeep.orbax._handler import Handler, Restore, Save
     from tierkeep.orbax._next import PyTreeHandler, context
-    from tierkeep.orbax._runs import close_all
+    from tierkeep.orbax._steps import close_all
 
 __all__ = ["Handler", "PyTreeHandler", "Restore", "Save", "close_all", "context"]
 

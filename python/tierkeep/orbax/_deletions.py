@@ -6,34 +6,12 @@ same on all processes. If the process dies, the next manager finds the directory
 
 from __future__ import annotations
 
-import contextlib
 import weakref
 from collections.abc import Iterable
 from typing import Any
 
-from tierkeep._job import placeholders
-from tierkeep._job.checkpointer import Checkpointer, driver
-from tierkeep._tierkeep import Save
-from tierkeep.errors import TierkeepError
-
-#: Maps each Checkpointer to the directory of the manager that saves to it.
-_roots: weakref.WeakKeyDictionary[Checkpointer, str] = weakref.WeakKeyDictionary()
-_deleters: weakref.WeakSet[Deleter] = weakref.WeakSet()
-
-
-def follow(root: Any, ckpt: Checkpointer, save: Save) -> None:
-    """`save` replaces the steps that the manager of `root` deletes next."""
-    _roots[ckpt] = str(root)
-    placeholders.follow(ckpt, save)
-
-
-def finish(ckpt: Checkpointer, timeout_s: float) -> None:
-    """Before `ckpt` closes: deletes what has waited for its last saves."""
-    for deleter in list(_deleters):
-        if deleter.waits_for(ckpt):
-            with contextlib.suppress(TierkeepError):  # `close` reports it.
-                ckpt.wait_all(timeout_s=timeout_s)
-            deleter.delete_steps(())
+from tierkeep._job import storage
+from tierkeep.orbax._steps import Run
 
 
 class Deleter:
@@ -44,15 +22,13 @@ class Deleter:
         self._manager = weakref.proxy(manager)
         self._root = str(manager.directory)
         #: Maps each step to the step that replaces it in each run.
-        self._waiting: dict[int, dict[Checkpointer, int]] = {}
-        _deleters.add(self)
-
-    def waits_for(self, ckpt: Checkpointer) -> bool:
-        return any(ckpt in successors for successors in self._waiting.values())
+        self._waiting: dict[int, dict[Run, int]] = {}
 
     def delete_steps(self, steps: Iterable[int]) -> None:
-        runs = [ckpt for ckpt, root in list(_roots.items()) if root == self._root]
-        successors = {ckpt: driver(ckpt).newest_step for ckpt in runs if driver(ckpt).is_usable}
+        runs = [run for run in storage.all_open(Run) if str(run.at.root) == self._root]
+        successors = {run: run.newest_step for run in runs}
+        for run in runs:
+            run.deleters.add(self)
         if self._waiting:  # The script may have saved one of them again.
             for step in self._manager.all_steps():
                 self._waiting.pop(step, None)
@@ -60,11 +36,17 @@ class Deleter:
         due = [
             step
             for step, newer in self._waiting.items()
-            if all(placeholders.may_go(ckpt, step, newer[ckpt]) for ckpt in newer)
+            if all(run.durability.may_go(step, newer[run]) for run in newer)
         ]
         for step in due:
             del self._waiting[step]
         self._theirs.delete_steps(due)
+
+    def finish(self, run: Run) -> None:
+        """Before `run` closes: deletes what has waited for its last saves."""
+        if any(run in successors for successors in self._waiting.values()):
+            run.wait_before_close(run.how.timeout_s)
+            self.delete_steps(())
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._theirs, name)

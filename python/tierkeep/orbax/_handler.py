@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 import os
-from typing import Any, Literal
+from typing import Any
 
 import orbax.checkpoint as ocp
 from etils import epath
 
+from tierkeep._job.checkpointer import Level
 from tierkeep._tierkeep import parse_address
 from tierkeep.errors import InvalidError
-from tierkeep.orbax import _cleanup, _lost, _runs
+from tierkeep.orbax import _cleanup, _lost, _steps
 
 
 class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
@@ -67,7 +68,7 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
         self,
         run: str | os.PathLike[str] | None = None,
         *,
-        level: Literal["ram", "peer", "disk", "object"] | None = None,
+        level: Level | None = None,
         timeout_s: float = 1800.0,
         multiprocessing_options: ocp.options.MultiprocessingOptions | None = None,
         **options: Any,
@@ -75,9 +76,9 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
         processes = multiprocessing_options or ocp.options.MultiprocessingOptions()
         where = None if run is None else parse_address(os.fsdecode(run)).rstrip("/")
         _cleanup.name(where)
-        self._how = _runs.HandlerSettings(where, level, timeout_s, processes.primary_host, options)
+        self._how = _steps.HandlerSettings(where, level, timeout_s, processes.primary_host, options)
         _lost.note(self._how)
-        self._keys: set[str] = set()
+        self._saved_to: set[str] = set()
 
     # -- the protocol ------------------------------------------------------------------------
 
@@ -95,22 +96,22 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
         """Returns a new tree. If Orbax itself has saved the step, Orbax restores it."""
         args = args or Restore()
         directory = epath.Path(directory)
-        if not _runs.is_ours(directory):
+        if not _steps.is_ours(directory):
             return _theirs(directory, args)
         partial, given = args.partial_restore, args.restore_args
-        return _runs.restore(directory, self._how, args.item, partial=partial, restore_args=given)
+        return _steps.restore(directory, self._how, args.item, partial=partial, restore_args=given)
 
     def metadata(self, directory: epath.Path) -> Any:
         """The tree with a `jax.ShapeDtypeStruct` for each array: a target of `Restore`."""
         directory = epath.Path(directory)
-        if not _runs.is_ours(directory):
+        if not _steps.is_ours(directory):
             return ocp.StandardCheckpointHandler().metadata(directory)
-        return _runs.metadata(directory, self._how)
+        return _steps.metadata(directory, self._how)
 
     def close(self) -> None:
         """Waits for the newest checkpoints, and closes the runs."""
-        while self._keys:
-            _runs.close(self._keys.pop())
+        while self._saved_to:
+            _steps.close(self._saved_to.pop())
 
     # -- helpers -----------------------------------------------------------------------------
 
@@ -118,8 +119,8 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
         self, directory: epath.Path, args: Save
     ) -> ocp.future.CommitFutureAwaitingContractedSignals:
         directory = epath.Path(directory)
-        commit = _runs.save(directory, args.item, self._how)
-        self._keys.add(commit.key)
+        commit = _steps.save(directory, args.item, self._how)
+        self._saved_to.add(commit.known.run)
         return ocp.future.CommitFutureAwaitingContractedSignals(
             commit.finish(directory), name="tierkeep"
         )

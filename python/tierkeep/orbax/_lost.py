@@ -15,15 +15,15 @@ from etils import epath
 from tierkeep._base.settings._address import run_key
 from tierkeep._job import placeholders
 from tierkeep.errors import CheckpointNotFoundError, TierkeepError
-from tierkeep.orbax import _compat, _deletions, _levels, _places, _runs
+from tierkeep.orbax import _compat, _deletions, _levels, _places, _steps
 
 #: The settings of this process's newest handler for each run. None is the run in the default place.
-_handlers: dict[str | None, _runs.HandlerSettings] = {
-    None: _runs.HandlerSettings(None, None, 0.0, 0, {})
+_handlers: dict[str | None, _steps.HandlerSettings] = {
+    None: _steps.HandlerSettings(None, None, 0.0, 0, {})
 }
 
 
-def note(how: _runs.HandlerSettings) -> None:
+def note(how: _steps.HandlerSettings) -> None:
     """Notes the settings of a handler, which the run must be read with."""
     _handlers[how.run and run_key(how.run)] = how
 
@@ -59,7 +59,7 @@ def _is_lost(directory: epath.Path) -> bool:
     try:
         for item in (directory, *(path for path in directory.iterdir() if path.is_dir())):
             if (reference := _places.read(item)) is not None:
-                _runs.find(reference, _handlers.get(run_key(reference.run), _handlers[None]))
+                _steps.find(reference, _handlers.get(run_key(reference.run), _handlers[None]))
     except CheckpointNotFoundError:
         return True
     except (TierkeepError, OSError):

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Mapping
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar
 
 import orbax.checkpoint.experimental.v1 as ocp
 from etils import epath
 
 from tierkeep._base.settings import _versions
-from tierkeep.orbax import _cleanup, _compat, _lost, _runs, _trees
+from tierkeep._job.checkpointer import Level
+from tierkeep.orbax import _cleanup, _compat, _lost, _steps, _trees
 
 # The name of the tree that Orbax's `save` and `load` are about.
 _STATE = "state"
@@ -37,7 +38,7 @@ class PyTreeHandler:
 
     #: As the arguments of `Handler`.
     run: ClassVar[str | None] = None
-    level: ClassVar[Literal["ram", "peer", "disk", "object"] | None] = None
+    level: ClassVar[Level | None] = None
     timeout_s: ClassVar[float] = 1800.0
     options: ClassVar[Mapping[str, Any]] = {}
 
@@ -46,10 +47,10 @@ class PyTreeHandler:
         how = self._how()._replace(
             primary_host=_compat.current_context().multiprocessing_options.primary_host
         )
-        commit = _runs.save(epath.Path(directory.path), checkpointable, how)
+        commit = _steps.save(epath.Path(directory.path), checkpointable, how)
         return self._commit(commit, directory)
 
-    async def _commit(self, commit: _runs.Commit, directory: Any) -> None:
+    async def _commit(self, commit: _steps.Commit, directory: Any) -> None:
         where = epath.Path(await directory.await_creation())
         await commit.finish(where)
         if commit.known.how.is_primary:
@@ -60,7 +61,7 @@ class PyTreeHandler:
     async def load(self, directory: Any, abstract_checkpointable: Any = None) -> Awaitable[Any]:
         """Returns a new tree. If Orbax itself has saved the directory, Orbax loads it."""
         where = epath.Path(directory)
-        if not _runs.is_ours(where):
+        if not _steps.is_ours(where):
             theirs: Awaitable[Any] = await ocp.handlers.PyTreeHandler().load(
                 directory, abstract_checkpointable
             )
@@ -69,14 +70,14 @@ class PyTreeHandler:
         return self._load(where, abstract_checkpointable, partial)
 
     async def _load(self, directory: epath.Path, target: Any, partial: bool) -> Any:
-        return _runs.restore(directory, self._how(), target, partial=partial)
+        return _steps.restore(directory, self._how(), target, partial=partial)
 
     async def metadata(self, directory: Any) -> Any:
         """The tree with a `jax.ShapeDtypeStruct` for each array."""
         where = epath.Path(directory)
-        if not _runs.is_ours(where):
+        if not _steps.is_ours(where):
             return await ocp.handlers.PyTreeHandler().metadata(directory)
-        return _runs.metadata(where, self._how())
+        return _steps.metadata(where, self._how())
 
     def is_handleable(self, checkpointable: Any) -> bool:
         """Whether `checkpointable` is a tree with an array."""
@@ -86,8 +87,8 @@ class PyTreeHandler:
         """Whether `abstract_checkpointable` is a tree with an abstract array."""
         return _trees.has_arrays(abstract_checkpointable)
 
-    def _how(self) -> _runs.HandlerSettings:
-        return _runs.HandlerSettings(self.run, self.level, self.timeout_s, 0, self.options)
+    def _how(self) -> _steps.HandlerSettings:
+        return _steps.HandlerSettings(self.run, self.level, self.timeout_s, 0, self.options)
 
 
 def context(handler: type[PyTreeHandler] = PyTreeHandler) -> ocp.Context:
@@ -100,7 +101,7 @@ def context(handler: type[PyTreeHandler] = PyTreeHandler) -> ocp.Context:
     """
     _versions.require("orbax-checkpoint", "0.12", "tierkeep.orbax.context")
     _cleanup.name(handler.run)
-    _lost.note(_runs.HandlerSettings(handler.run, handler.level, 0.0, 0, handler.options))
+    _lost.note(_steps.HandlerSettings(handler.run, handler.level, 0.0, 0, handler.options))
     known = ocp.handlers.global_registry()
     registry = ocp.handlers.local_registry(include_global_registry=False)
     for kind, name in known.get_all_entries():

@@ -262,3 +262,8 @@ def is_pickled(saved: Any) -> bool:
     """Whether `saved` is a value that a planner of torch has turned into bytes."""
     name = f"{Pickled.__module__}:{Pickled.__qualname__}"
     return isinstance(saved, _markers.NamedTuple) and saved.type_name == name
+
+
+def save_id(step: int, attempt: int) -> str:
+    """The id of a save in torch's metadata. It is the same on all ranks and for readers."""
+    return f"step {step} of attempt {attempt}"

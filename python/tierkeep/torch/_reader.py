@@ -21,7 +21,7 @@ from tierkeep._base.settings._address import anywhere
 from tierkeep._base.settings._checks import names
 from tierkeep._base.settings._names import is_place, place
 from tierkeep._cluster.nodes import reading
-from tierkeep._job import decisions
+from tierkeep._job import decisions, storage
 from tierkeep._restore import _upload
 from tierkeep._restore._builder import Builder, Key, Part
 from tierkeep._restore._saved_shards import SavedShards
@@ -29,7 +29,7 @@ from tierkeep._state import _subclasses
 from tierkeep._tierkeep import Found, Reader, parse_path
 from tierkeep._weights import _dcp_steps, _formats
 from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
-from tierkeep.torch import _items, _runs
+from tierkeep.torch import _items
 from tierkeep.torch._compat import fsspec_storage
 
 
@@ -125,10 +125,10 @@ class StorageReader(_StorageReader):
         first = self._shards[0]
         self._subclasses = SavedShards(Builder(first, self._allow_pickle), self._shards)
         self._metadata = _items.metadata(self._places, self._shards, self._subclasses)
-        saved = _runs.save_id(first.step, first.attempt)
+        saved = _items.save_id(first.step, first.attempt)
         meta = StorageMeta(checkpoint_id=self.path, save_id=saved, load_id=self.load_id)
         self._metadata.storage_meta = meta
-        _runs.note(run, [first.step])
+        storage.seen_steps(run)[first.step] = first.attempt
         return self._metadata
 
     def set_up_storage_reader(

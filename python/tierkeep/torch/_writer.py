@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import sys
 import traceback
 import uuid
 from collections.abc import Sequence
-from typing import Any, Literal
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -19,14 +20,18 @@ from torch.distributed.checkpoint.storage import StorageWriter as _StorageWriter
 from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
+from tierkeep._base.settings._address import run_key
 from tierkeep._base.settings._names import is_place, place
 from tierkeep._base.settings._retention import keeping
+from tierkeep._base.settings._versions import expect_names
+from tierkeep._cluster.nodes import reading
 from tierkeep._cluster.ranks.group import of_first_rank
-from tierkeep._job.checkpointer import driver
+from tierkeep._job import storage
+from tierkeep._job.checkpointer import Level
 from tierkeep._run._saves import failure
 from tierkeep._tierkeep import Save
 from tierkeep.errors import InvalidError
-from tierkeep.torch import _items, _runs
+from tierkeep.torch import _items
 from tierkeep.torch._compat import DCP_VERSION, before_staging, planned_bytes
 from tierkeep.torch._staged import Source, Staged, keep
 
@@ -125,7 +130,7 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         _extensions: Sequence[Any] | None = None,
         serialization_format: Any = None,
         *,
-        level: Literal["ram", "peer", "disk", "object"] | None = None,
+        level: Level | None = None,
         timeout_s: float = 1800.0,
         pin: bool = False,
         **options: Any,
@@ -150,7 +155,7 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         self._is_coordinator = False
         self._use_collectives = True
         #: The steps that the training process has loaded or saved, if this is another process.
-        self._seen: frozenset[int] = frozenset()
+        self._seen: dict[int, int] = {}
         self._save: Save | None = None
         #: The id of the newest save, here and in the metadata that a reader returns.
         self.save_id: str | None = None
@@ -159,9 +164,9 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
     def __getstate__(self) -> dict[str, Any]:
         # For a separate process (`AsyncCheckpointerType.PROCESS`), which cannot use open saves.
         run = place(self.path).run
-        extra = {"_seen": _runs.seen(run)}
+        extra = {"_seen": dict(storage.seen_steps(run))}
         if self._staged is None:  # Else this process has the step, and the other must not write it.
-            _runs.delegate(run)
+            _delegate(run)
         return {**self.__dict__, **extra, "_save": None, "_staged": None, "state_dict_cache": None}
 
     # -- the protocol ------------------------------------------------------------------------
@@ -188,15 +193,11 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         """
         self._check_order()
         run, step = place(self.path)
-        known = _runs.opened(run)
-        if known is not None and known.kept is not None and driver(known.ckpt).has_begun:
+        known = storage.opened(run)
+        if known is not None and known.kept is not None and known.has_begun:
             source = Source(state_dict, known.kept)
-            step = _runs.next_step(known.ckpt) if step is None else step
-            if (
-                source.fits
-                and step > driver(known.ckpt).newest_step
-                and not _runs.was_delegated(run)
-            ):
+            step = _next_step(known) if step is None else step
+            if source.fits and step > known.newest_step and run_key(run) not in _delegated:
                 save = known.ckpt.save(step, _items.tree(known.kept.plan, source))
                 self._staged = Staged(known.kept.plan, save)
                 return state_dict
@@ -215,7 +216,7 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         """Adds the start that this rank's handle belongs to. Nothing else needs a plan, because
         each rank stores its own bytes.
         """
-        known = _runs.opened(place(self.path).run)
+        known = storage.opened(place(self.path).run)
         status = _RankStatus(known.start if known else None, self._is_coordinator)
         return dataclasses.replace(plan, storage_data=status)
 
@@ -224,7 +225,7 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         if not self._use_collectives:
             return plans
         run, step = place(self.path)
-        world, known = len(plans), _runs.opened(run)
+        world, known = len(plans), storage.opened(run)
         # If all handles are open, their start goes on. If one was closed, all
         # ranks begin a new attempt.
         start = known.start if known else None
@@ -238,8 +239,7 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         elif step is None:
             roles = (getattr(plan.storage_data, "is_coordinator", False) for plan in plans)
             rank = next((rank for rank, is_coordinator in enumerate(roles) if is_coordinator), 0)
-            known = _runs.handle(run, rank, world, start, self._options, explicit=True)
-            step = _runs.next_step(known.ckpt)
+            step = _next_step(_open(run, rank, world, self._options, start))
         before = self._before(run, step)
         return [
             dataclasses.replace(plan, storage_data=_SaveDecision(rank, world, step, start, before))
@@ -250,11 +250,11 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         """Copies this rank's items into RAM. The copies to other tiers follow in the background."""
         run, step = place(self.path)
         decision = plan.storage_data if self._use_collectives else None
+        was = storage.opened(run)
         rank, world, start = self._who(decision)
-        was = _runs.opened(run)
         # DCP deletes no checkpoint that has its own name.
         options = self._options if step is None else keeping(None, self._options)
-        known = _runs.handle(run, rank, world, start, options, explicit=decision is not None)
+        known = _open(run, rank, world, options, start, is_sent=decision is not None)
         staged, self._staged = self._staged, None
         if staged is not None and known is not was:
             raise InvalidError(
@@ -266,18 +266,24 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
             self._save = staged.check(plan)
         else:
             if step is None:
-                step = _runs.next_step(known.ckpt, decision and decision.step)
+                step = _next_step(known, decision and decision.step)
             # If torch has kept the plan of an earlier save, `decision` is out of date.
             is_new = decision is not None and decision.step == step
             before = decision.before if decision and is_new else self._before(run, step)
-            _runs.make_room(known.ckpt, run, step, before, overwrite=self._overwrite)
+            known.check_order(step)
+            if not self._overwrite and any(info.step == step for info in known.lineage()):
+                raise InvalidError(
+                    f"step {step} of {run} was saved before: give this save a higher step, or use "
+                    "overwrite=True to replace the step"
+                )
+            known.make_room(step, before)
             self._save = known.ckpt.save(step, _items.tree(plan, planner))
         error = failure(self._save, "ram")
         if error is not None:
             # DCP raises this on all ranks. Otherwise `finish` would wait for this shard.
             raise error
-        _runs.note(run, [self._save.step])
-        self.save_id = _runs.save_id(self._save.step, driver(known.ckpt).attempt)
+        storage.seen_steps(run)[self._save.step] = known.attempt
+        self.save_id = _items.save_id(self._save.step, known.attempt)
         known.kept = keep(plan, planner)
         results = [WriteResult(item.index, _size(item), None) for item in plan.items]
         future: Future[list[WriteResult]] = Future()
@@ -289,9 +295,8 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         save = self._save
         if save is None:
             raise InvalidError("call write_data before finish")
-        level = self._level or _runs.default_level(save)
-        save.wait(level, self._timeout_s)
-        known = _runs.opened(place(self.path).run)
+        storage.wait(save, self._level, self._timeout_s)
+        known = storage.opened(place(self.path).run)
         if self._pin and known is not None:
             known.ckpt.pin(save.step)
         metadata.version = DCP_VERSION
@@ -309,17 +314,17 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         into a `CheckpointException`, which `except Exception` does not catch.
         """
         run, step = place(self.path)
-        known = _runs.opened(run)
+        known = storage.opened(run)
         if known is not None and step is not None and self._staged is None:
             try:
-                _runs.check_order(known.ckpt, run, step)
+                known.check_order(step)
             except InvalidError as error:
                 failure = (error, traceback.extract_tb(error.__traceback__))
                 raise _Refused(str(error), {known.ckpt.rank: failure}) from None
 
     def _before(self, run: str, step: int) -> int | None:
-        _runs.note(run, self._seen)
-        return _runs.newest_seen(run, step)
+        storage.seen_steps(run).update(self._seen)
+        return storage.newest_seen(run, step)
 
     def _who(self, decision: _SaveDecision | None) -> tuple[int, int, str | None]:
         """(rank, world size, id of this start)."""
@@ -328,6 +333,51 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         if dist.is_available() and dist.is_initialized():
             return dist.get_rank(), dist.get_world_size(), _shared_start()
         return 0, 1, None
+
+
+#: The runs that this process has saved through torch's background process.
+_delegated: set[str] = set()
+
+
+def _delegate(run: str) -> None:
+    """Lets torch's background process take this rank of the run."""
+    if (known := storage.opened(run)) is not None:
+        known.ckpt.close()
+    reading.settle(run)
+    _delegated.add(run_key(run))
+    # The other process saves newer steps, which must not be abandoned.
+    storage.seen_steps(run).clear()
+
+
+def _open(
+    run: str,
+    rank: int,
+    world: int,
+    options: dict[str, Any],
+    start: str | None,
+    *,
+    is_sent: bool = True,
+) -> storage.OpenRun:
+    """First ends torch's background process if it has this rank, because this process saves now.
+    torchtitan saves its last step so. torch starts another process for the next `async_save`.
+    """
+    executor = sys.modules.get("torch.distributed.checkpoint._async_process_executor")
+    if run_key(run) in _delegated and executor is not None and storage.opened(run) is None:
+        effect = "its background process keeps this rank, and this save may fail"
+        expect_names("torch", executor, "_CHECKPOINT_PROCESS", effect=effect)
+        vars(executor)["_CHECKPOINT_PROCESS"] = None  # Its destructor waits for the end.
+    return storage.open_run("DCP", run, rank, world, options, start, is_sent=is_sent)
+
+
+def _next_step(known: storage.OpenRun, requested: int | None = None) -> int:
+    """The step after the newest one, for a path that names no step. `requested` is the step that
+    the coordinator has sent. It may be from an earlier save, because torch keeps plans. Then each
+    rank counts on by itself, and all get the same number.
+    """
+    if requested is not None and requested > known.newest_step:
+        return requested
+    newest = 0 if known.has_begun else known.ckpt.latest_step()
+    return max(newest or 0, known.newest_step) + 1
 
 
 _start: str | None = None

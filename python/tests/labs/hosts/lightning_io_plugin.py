@@ -12,8 +12,8 @@ import lightning.pytorch.strategies.strategy
 import pytest
 import torch
 
+from tierkeep._job import storage
 from tierkeep.lightning import CheckpointIO, _markers
-from tierkeep.torch import _runs
 
 
 @pytest.fixture(autouse=True)
@@ -40,4 +40,4 @@ def pytest_runtest_call():
     try:
         return (yield)
     finally:
-        _runs.close_all()
+        storage.close_all()

@@ -5,7 +5,8 @@ import torch.distributed.checkpoint as dcp
 import torch_on_cpus
 from torch.distributed.checkpoint import _storage_utils, format_utils
 
-from tierkeep.torch import StorageReader, StorageWriter, _runs
+from tierkeep._job import storage
+from tierkeep.torch import StorageReader, StorageWriter
 
 torch_on_cpus.PRELOADED.append(__name__)
 for module in (dcp, _storage_utils, format_utils):
@@ -15,5 +16,5 @@ for module in (dcp, _storage_utils, format_utils):
 @pytest.fixture(autouse=True)
 def runs_closed():
     yield
-    _runs.close_all()
-    _runs._seen.clear()
+    storage.close_all()
+    storage._seen.clear()

@@ -45,7 +45,7 @@ def _orbax() -> None:
     functions = importlib.import_module("orbax.checkpoint.experimental.v1")
     for name in [name for name in vars(functions) if name.partition("_")[0] == "save"]:
         wrap(functions, name)(save_path)
-    wrap(importlib.import_module("tierkeep.orbax._runs"), "save")(save_path)
+    wrap(importlib.import_module("tierkeep.orbax._steps"), "save")(save_path)
 
 
 def _deepspeed() -> None:

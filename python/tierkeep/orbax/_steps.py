@@ -1,4 +1,4 @@
-"""The open runs that Orbax saves to, and the order of a commit:
+"""Saves and restores the steps in Orbax's directories. A commit has this order:
 
     1. `save` copies this process's shard into RAM.
     2. In the background, the checkpoint of all processes reaches the level that was asked for.
@@ -24,21 +24,22 @@ import contextlib
 import dataclasses
 import logging
 import os
+import weakref
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from etils import epath
 from orbax.checkpoint import multihost
 
-from tierkeep._base._facts import StepInfo
 from tierkeep._base._notes import add_note
 from tierkeep._base.settings import _ignored
-from tierkeep._base.settings._address import anywhere, run_key
+from tierkeep._base.settings._address import anywhere
 from tierkeep._base.settings._checks import names
 from tierkeep._cluster.nodes import reading
 from tierkeep._cluster.nodes.folder import homes
 from tierkeep._cluster.ranks.identity import detect
-from tierkeep._job.checkpointer import Checkpointer, driver
+from tierkeep._job import storage
+from tierkeep._job.checkpointer import Checkpointer
 from tierkeep._restore._builder import Builder
 from tierkeep._restore._plan import RestoreOptions
 from tierkeep._run._restorer import Part, fill
@@ -46,7 +47,7 @@ from tierkeep._run._saves import most_durable
 from tierkeep._state._paths import Include
 from tierkeep._tierkeep import Found, Reader, Save
 from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
-from tierkeep.orbax import _cleanup, _deletions, _levels, _places, _shardings, _trees
+from tierkeep.orbax import _cleanup, _levels, _places, _shardings, _trees
 
 logger = logging.getLogger("tierkeep")
 
@@ -67,40 +68,27 @@ class HandlerSettings(NamedTuple):
         return bool(multihost.is_primary_host(self.primary_host))
 
 
-@dataclasses.dataclass(slots=True)
-class Open:
-    """The handle of this process on a run."""
+class Run(storage.OpenRun):
+    """A run that Orbax saves to, with the place and the settings of its newest save."""
 
-    ckpt: Checkpointer
-    at: _places.Place
-    how: HandlerSettings
-
-    @property
-    def is_usable(self) -> bool:
-        """Whether the handle is open, and this is not a forked child."""
-        return driver(self.ckpt).is_usable
-
-
-_open: dict[str, Open] = {}
-
-#: Maps each run to the steps that this process has restored or saved, and these to attempts.
-_seen: dict[str, dict[int, int]] = {}
+    def __init__(
+        self, run: str, ckpt: Checkpointer, at: _places.Place, how: HandlerSettings
+    ) -> None:
+        super().__init__(run, ckpt)
+        self.at, self.how = at, how
+        #: The `Deleter`s that may wait for its saves.
+        self.deleters: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 @dataclasses.dataclass(slots=True)
 class Commit:
     """A save whose copy into RAM is done."""
 
-    known: Open
+    known: Run
     save: Save
     at: _places.Place
     reference: _places.Reference
     shardings: _shardings.Shardings
-
-    @property
-    def key(self) -> str:
-        """The key of the run, for `close`."""
-        return run_key(self.reference.run)
 
     async def finish(self, directory: epath.Path) -> None:
         """Does the rest of the save in the background. Orbax may commit after this has returned."""
@@ -115,7 +103,7 @@ class Commit:
         has_clock = "object_every_minutes" in _levels.overruled(level, known.how.options)
         if has_clock and level == "object":
             self.save.wait("ram", known.how.timeout_s)
-            driver(known.ckpt).promote(at.step)
+            known.promote(at.step)
         self.save.wait(level or most_durable(self.save), known.how.timeout_s)
         if known.how.is_primary:
             at.pins.mkdir(parents=True, exist_ok=True)
@@ -135,11 +123,9 @@ def save(directory: epath.Path, tree: Any, how: HandlerSettings) -> Commit:
     known = _for_saving(run, at, how)
     # With this tag, the pin does not override the schedules of tiers beyond the level.
     saved = known.ckpt.save(at.step, stored, tags=["tierkeep.orbax"])
-    _deletions.follow(at.root, known.ckpt, saved)
-    attempt = driver(known.ckpt).attempt
-    assert attempt is not None
-    _seen.setdefault(run_key(run), {})[at.step] = attempt
-    reference = _places.Reference(run, at.step, attempt, kinds)
+    known.durability.follow(saved)
+    storage.seen_steps(run)[at.step] = known.attempt
+    reference = _places.Reference(run, at.step, known.attempt, kinds)
     return Commit(known, saved, at, reference, _shardings.of(stored) if how.is_primary else {})
 
 
@@ -182,7 +168,7 @@ def restore(
         skipped = _trees.placeholders(mine)
         options = RestoreOptions(None, Include(None), strict, savers, allow_pickle, skipped, *who)
         tree = fill([Part(found, mine, options)], reference.run, threads).state
-    _seen.setdefault(run_key(reference.run), {})[found.step] = found.attempt
+    storage.seen_steps(reference.run)[found.step] = found.attempt
     new = _trees.with_keys(tree, kinds)
     return _trees.part(new, target) if partial and target is not None else new
 
@@ -199,17 +185,18 @@ def close_all() -> None:
     """Closes all runs that this process saves to through Orbax, after waiting until their newest
     checkpoints are stored. `CheckpointManager.close` does the same for that manager's own runs.
     """
-    for key in list(_open):
-        close(key)
+    for known in storage.all_open(Run):
+        close(known.run)
 
 
-def close(key: str) -> None:
-    """Closes the handle on a run, by its key."""
-    known = _open.pop(key, None)
-    if known is None or not known.is_usable:
+def close(run: str) -> None:
+    """Closes `run`, if Orbax has it open."""
+    known = storage.opened(run)
+    if not isinstance(known, Run):
         return
     try:
-        _deletions.finish(known.ckpt, known.how.timeout_s)
+        for deleter in list(known.deleters):
+            deleter.finish(known)
         if known.how.is_primary:
             _release(known)
     finally:
@@ -223,9 +210,8 @@ def find(reference: _places.Reference, how: HandlerSettings) -> Found:
     """This process's part of the checkpoint, from the nearest place that has it."""
     run, step, attempt, _ = reference
     rank, _ = _who(how.options)
-    known = _open.get(run_key(run))
-    if known is not None and known.is_usable:
-        return driver(known.ckpt).reader().choose_for(rank, step, attempt)
+    if (known := storage.opened(run)) is not None:
+        return known.reader().choose_for(rank, step, attempt)
     reading.connect(run, step, how.options)
     ram_dir = how.options.get("ram_dir")
     for home, run_options in homes(run, how.options):
@@ -258,24 +244,22 @@ def _who(options: Mapping[str, Any]) -> tuple[int, int]:
 # -- saving ----------------------------------------------------------------------------------
 
 
-def _for_saving(run: str, at: _places.Place, how: HandlerSettings) -> Open:
+def _for_saving(run: str, at: _places.Place, how: HandlerSettings) -> Run:
     """The handle on the run, with an attempt that can save the step `at`."""
-    key = run_key(run)
-    known = _open.get(key)
-    if known is not None and known.is_usable:
+    if isinstance(known := storage.opened(run), Run):
         if known.at.item != at.item:
             raise InvalidError(
                 f"{run} has the item {known.at.item!r}: {at.item!r} needs a run of its own "
                 "(tierkeep.orbax.Handler(run=...))"
             )
         is_unchanged = (known.how.options, known.how.level) == (how.options, how.level)
-        if is_unchanged and at.step > driver(known.ckpt).newest_step:
+        if is_unchanged and at.step > known.newest_step:
             known.at, known.how = at, how
             return known
         # Orbax may delete a step and save it again, or save a step that is older than the newest
         # one. In a run, this needs a new attempt.
         try:
-            close(key)
+            close(run)
         except TierkeepError as error:
             logger.warning("%s: the previous save failed: %s", run, error)
     for path in (run, str(at.pins)):
@@ -283,56 +267,32 @@ def _for_saving(run: str, at: _places.Place, how: HandlerSettings) -> Open:
     reading.settle(run)
     level = _levels.of(run, how.level, how.options)
     ckpt = Checkpointer(run, **_levels.for_every_step(run, level, how.options))
-    driver(ckpt).missing.close()
-    known = _open[key] = Open(ckpt, at, how)
+    known = storage.add(Run(run, ckpt, at, how))
     ignored = _ignored.STORAGE | _ignored.METRICS | _ignored.SKIPS
     ignored |= _levels.overruled(level, how.options)
     _ignored.warn("Orbax", ckpt.rank, how.options, ignored)
-    _begin(known.ckpt, run, at)
+    _begin(known)
     return known
 
 
-def _begin(ckpt: Checkpointer, run: str, at: _places.Place) -> None:
-    """Begins the attempt that saves the step `at`."""
-    step = at.step
-    # The ranks decide together which checkpoint is the newest: this node's directory may lack it.
-    found = driver(ckpt).find()
-    complete = [info for info in ckpt.steps() if info.complete]
-    before = _before(run, step, complete, [info for info in complete if info.in_lineage])
-    seen = _seen.get(run_key(run), {})
-    for later in [known for known in seen if known >= step]:
-        del seen[later]
-    if found is None:
-        return
-    if before is None:
-        if found.step >= step:
-            _report(at, found.step, f"{run} starts over and abandons step {found.step}")
-            driver(ckpt).find(fresh=True)
-    elif (before.step, before.attempt) != (found.step, found.attempt):
-        _report(at, found.step, f"{run} resumes from step {before.step} and abandons newer steps")
-        driver(ckpt).find(before.step, before.attempt, rollback=True)
-
-
-def _report(at: _places.Place, abandoned: int, text: str) -> None:
-    """A step without a directory is no loss: Orbax has deleted it, or has never committed it."""
-    names = (path.name for path in at.root.iterdir()) if at.root.exists() else ()
-    is_listed = any(_places.number(name) == abandoned for name in names)
-    logger.log(logging.WARNING if is_listed else logging.INFO, "%s", text)
-
-
-def _before(run: str, step: int, complete: list[StepInfo], line: list[StepInfo]) -> StepInfo | None:
-    """The checkpoint that `step` continues: the newest earlier one that this process has restored
-    or saved, else the newest earlier one of the run. Orbax does not say where a job goes on, and a
-    script may have restored later steps only to look at them.
+def _begin(known: Run) -> None:
+    """Begins the attempt that saves its step. Orbax can restore a step that the run has abandoned,
+    so the job may continue one.
     """
-    seen = _seen.get(run_key(run), {})
-    known = [info for info in complete if seen.get(info.step) == info.attempt]
-    before = [info for info in known if info.step < step]
-    before = before or [info for info in line if info.step < step]
-    return max(before, key=lambda info: info.step, default=None)
+    root, step, found = known.at.root, known.at.step, known.find()
+    infos = [info for info in known.ckpt.steps() if info.complete and info.step < step]
+    points = {storage.Point(info.step, info.attempt): info.in_lineage for info in infos}
+    noted = storage.seen_steps(known.run)
+    seen = max((it for it in points if noted.get(it.step) == it.attempt), default=None)
+    older = max((it for it, in_lineage in points.items() if in_lineage), default=None)
+
+    def is_listed(step: int) -> bool:
+        return root.exists() and any(_places.number(it.name) == step for it in root.iterdir())
+
+    known.begin(step, found, seen, older, is_listed)
 
 
-def _release(known: Open) -> None:
+def _release(known: Run) -> None:
     """Unpins the steps whose directories Orbax has deleted."""
     root, pins = known.at.root, known.at.pins
     if not pins.exists():
