@@ -264,10 +264,12 @@ def paragraphs(definition: Definition, skipped: tuple[str, ...] = ()) -> Iterato
         section = re.fullmatch(r"(\w+)( \(.*\))?:", title)
         if section and section[1] in LISTS:
             entries = re.split(r"\n(?=\S)", textwrap.dedent(body))
+            is_settings = (definition.name, section[1]) == ("Checkpointer", "Args")
+            if is_settings and not (entries := [it for it in entries if not is_in_settings(it)]):
+                continue
             yield f"**{LISTS[section[1]]}**{section[2] or ''}"
-            if (definition.name, section[1]) == ("Checkpointer", "Args"):
+            if is_settings and not section[2]:
                 yield "[Settings](settings.md) describes the arguments that are not listed here."
-                entries = [entry for entry in entries if not is_in_settings(entry)]
             yield "\n".join(map(list_item, entries))
         elif title == "Returns:":
             yield "**Returns**"

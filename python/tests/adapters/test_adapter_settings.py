@@ -2,11 +2,9 @@
 effect, is refused, or gets a warning at the start.
 """
 
-import inspect
 import json
 import math
 import pkgutil
-import re
 import signal
 import types
 
@@ -14,9 +12,9 @@ import pytest
 import torch
 from adapter_jobs import JOBS, LOSSES, orbax
 from folder_jobs import Wrapper, end, write
-from repository import ROOT
 
 import tierkeep
+from tierkeep._base.settings._table import SETTINGS, VARIABLE, having
 from tierkeep._run._saver import Saver
 from tierkeep._weights._publish import Publisher
 
@@ -56,11 +54,10 @@ PASSED_ON = {
     "redundancy": "xor:4", "replicas": 2, "replicated": True, "slots": 3,
     "storage_options": {"a": "b"}, "threads": 2, "timeouts_s": {"lock_wait_s": 1}, "world_size": 2,
 }  # fmt: skip
-SETTINGS = set(inspect.signature(tierkeep.Checkpointer).parameters) - {"destination"}
 
 
 def test_every_setting_and_adapter_is_listed():
-    assert {*EFFECTS, *WITH_OTHERS, *PASSED_ON} == SETTINGS
+    assert {*EFFECTS, *WITH_OTHERS, *PASSED_ON} == SETTINGS.keys()
     modules = {it.name for it in pkgutil.iter_modules(tierkeep.__path__) if it.name[0] != "_"}
     assert modules - {"errors", "progress"} == JOBS.keys() - {""}
 
@@ -141,8 +138,7 @@ def test_other_settings_reach_the_checkpointer_or_are_refused(run, monkeypatch, 
 
 @pytest.mark.long
 def test_run_reads_each_variable_or_warns(ram, tmp_path):
-    manual = (ROOT / "docs/reference/settings.md").read_text()
-    variables = {f"TIERKEEP_{name.upper()}" for name in SETTINGS} & set(re.findall(r"\w+", manual))
+    variables = {f"TIERKEEP_{name.upper()}" for name in having(VARIABLE)}
     assert len(variables) > 25
     ignored = []
     for name in sorted(variables):

@@ -1,8 +1,7 @@
-"""The reference pages cover the whole command, the public Python API and all settings."""
+"""The reference pages cover the whole command and the public Python API."""
 
 from __future__ import annotations
 
-import inspect
 import re
 import runpy
 import subprocess
@@ -56,9 +55,3 @@ def test_generated_references_are_current(monkeypatch: pytest.MonkeyPatch) -> No
     pages = runpy.run_path(str(DOCS / "site" / "references.py"))["pages"]()
     stale = [path.name for path, text in pages.items() if path.read_text() != text]
     assert stale == [], "run `make references`"
-
-
-def test_settings_page_has_every_argument() -> None:
-    arguments = set(inspect.signature(tierkeep.Checkpointer).parameters) - {"destination"}
-    page = (DOCS / "reference" / "settings.md").read_text()
-    assert arguments <= set(re.findall(r"`(\w+)`", page))

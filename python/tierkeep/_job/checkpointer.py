@@ -116,30 +116,91 @@ class Checkpointer:
 
     Many arguments take their default from an environment variable, such as `TIERKEEP_EVERY` for
     `every`. The manual's page "Settings" lists these variables. Some arguments have no variable,
-    such as `disk`, `fresh` and `init_from`.
+    such as `disk`, `fresh` and `init_from`. The ten keyword arguments that most jobs need come
+    first, and the others follow by topic.
 
     Args:
         destination: Where the run is stored. This is either a directory or a bucket URL, such as
             `s3://bucket/root/run`. The directory may be shared by all nodes, or be on each node's
             own disk. A URL may also begin with `gs://`, `az://` or `file://`.
+        every: The number of steps between two saves. The methods `loop` and `step` save each step
+            that is a multiple of this number. The default is 1. With `"auto"`, tierkeep chooses the
+            steps for each tier itself, based on the cost of a save and on how often failures occur.
         disk: For a run in a bucket, a directory on this node that also keeps the checkpoints. They
             are written to `<disk>/<run>` before they are uploaded, where `<run>` is the last part
             of the bucket URL. If a run with another URL already uses that folder, tierkeep chooses
             another folder beside it. By default, a run in a bucket uses no disk. You cannot pass
             `disk` if `destination` is a directory.
-        storage_options: Settings for the connection to the bucket, as in
-            `{"aws_endpoint": "http://host:9000"}`. The keys are those of the Rust library
-            `object_store`. They apply in addition to the environment variables `AWS_*`, `GOOGLE_*`
-            or `AZURE_*`.
-        every: The number of steps between two saves. The methods `loop` and `step` save each step
-            that is a multiple of this number. The default is 1. With `"auto"`, tierkeep chooses the
-            steps for each tier itself, based on the cost of a save and on how often failures occur.
-        disk_bytes_per_day_max, object_bytes_per_day_max: With `every="auto"`, these limit how much
-            each rank writes per day to the disk and to the bucket. The default for both is 1 TB.
+        capture: When the state is copied to RAM. With `"now"`, the default, `save` returns after it
+            has copied everything. With `"overlap"`, `save` returns earlier, and the parameters and
+            state of your optimizers are copied in the background while training continues. This
+            applies only to the optimizers that you have passed to the method `guard`, which makes
+            their next step wait for the copy.
+        init_from: The weights that a new run starts from, at step 0. `restore` loads them if this
+            run has no checkpoint yet, and resumes from the run once it has one. It raises an error
+            if you name other weights than before. You can pass a model on the
+            Hugging Face Hub (`hf://org/model`), a model's folder, a safetensors or `torch.save`
+            file, or a checkpoint of Orbax or of PyTorch Distributed Checkpoint (DCP). You can also
+            pass another tierkeep run, whose newest checkpoint is then loaded. If that run is in a
+            bucket, it is read with the same `storage_options`. See `restore` for the details.
+        fresh: If True, the job starts over at step 0, and abandons the run's existing checkpoints,
+            so that it no longer resumes from them. As long as your script passes `fresh=True`,
+            every start does this, even a restart after a crash. To start over only once, use
+            `restore(rollback_to=0)` instead.
+        keep_last, keep_every: Which checkpoints stay, on disk and in the bucket. tierkeep keeps the
+            newest `keep_last` checkpoints, by default 2 on disk and 3 in a bucket, and all steps
+            that are multiples of `keep_every`. The run records all its retention settings, and a
+            start that leaves one out inherits it. To turn off `keep_every`, `keep_best`,
+            `object_keep_every` or `object_keep_hours`, pass 0.
+        keep_best, metric, mode: `keep_best=3` keeps the three best checkpoints, in addition to the
+            newest ones. `metric` names the value to compare, which is a key of the `metrics` that
+            you pass to `save`. Set `mode` to `"min"` if small values are good, as for a loss, or to
+            `"max"` if large values are good, as for an accuracy. With several ranks, the lowest
+            rank's value is used. The best checkpoints go to the disk and the bucket even if
+            `disk_every` and `object_every` would skip their steps.
+
+    Args (starting and saving):
+        resume_from: Another tool's checkpoint that a new run continues from. This works like
+            `init_from`, but also takes over the optimizer's state and the step. You can pass a
+            `torch.save` file, or a checkpoint of DCP, Orbax or the Transformers Trainer. If you
+            pass a folder with several of these, tierkeep loads the newest.
+        resume_step: The step at which the checkpoint in `resume_from` was saved. By default,
+            tierkeep reads it from that checkpoint's content or name.
+        job: A name for the job that stays the same across restarts. It keeps the job from resuming
+            another job's run that happens to have the same path. If a run was saved with `job="a"`,
+            resuming it with `job="b"` raises `InvalidError`. By default, tierkeep derives a name
+            from the scheduler or the launcher. A job whose derived name has changed normally still
+            resumes, as the manual's page "Several nodes" explains.
         every_minutes: Save at most once in this many minutes. By default, there is no such limit.
             The saved steps are still multiples of `every`. At each multiple, the ranks communicate
             to agree on whether it is time to save, so set `every` high enough that this happens at
             most once in a few seconds.
+        busy: What a save does if all slots in RAM are still in use by earlier checkpoints. With
+            `"wait"`, the save waits for a free slot. With `"skip"`, training continues without
+            saving the step (the exceptions are listed below the arguments). If you pass neither,
+            saves wait, except during an outage: while a node or a tier does not answer, the methods
+            `loop` and `step` skip the save, so that training continues.
+        max_failures: After this many saves in a row have failed, the next save raises the error of
+            the last failed one. By default, there is no such limit.
+        check_state: By default, the first save warns about objects that you seem to have left out
+            of the state, and a finished run fails if you have changed its settings. Pass False to
+            turn both off.
+        allow_pickle: The types whose instances tierkeep may pickle and unpickle, each as a class
+            or as `"module:Name"`.
+        threads: The number of threads that copy the state. By default, it depends on the size of
+            the state and on the number of cores.
+        stop_signals: The signals that make `loop` and `stop_requested` stop the job, as in
+            `["SIGUSR1"]`. The default is SIGTERM, plus SIGUSR1 and SIGUSR2, which Slurm and
+            submitit use to warn a job before they end it. If your script has its own handler for
+            SIGUSR1 or SIGUSR2, that signal does not stop the job unless you list it here. By
+            default, `loop` and the integrations for trainers also stop on Ctrl-C. With `[]`, no
+            signal stops the job.
+        publish: A repository on the Hugging Face Hub, as in `"hf://org/model"`. The lowest rank
+            uploads `state["model"]` to this repository, for each step that you `pin` and for the
+            last step. `close` waits for the upload of the last step. A failed upload is logged, and
+            does not affect training.
+
+    Args (ranks):
         rank, world_size: The number of this process, and the number of processes in the job. By
             default, tierkeep takes them from torch.distributed or jax.distributed, if one of these
             is initialized. Otherwise it takes them from the launcher: torchrun, mpirun, srun,
@@ -154,27 +215,28 @@ class Checkpointer:
             do not need this argument if the state contains a DDP model, or comes from
             `tierkeep.torch.training_state`, because tierkeep then finds the identical tensors
             itself, on any device. Pass False to turn that detection off.
-        job: A name for the job that stays the same across restarts. It keeps the job from resuming
-            another job's run that happens to have the same path. If a run was saved with `job="a"`,
-            resuming it with `job="b"` raises `InvalidError`. By default, tierkeep derives a name
-            from the scheduler or the launcher. A job whose derived name has changed normally still
-            resumes, as the manual's page "Several nodes" explains.
         attempt_id: An ID by which the ranks recognize that they belong to the same start (attempt)
             of the job. By default, rank 0 creates the ID and sends it over the process group.
             Without a process group, the other ranks wait until they find rank 0's record of the new
             start on their own machine. An ID that you pass must have 32 hexadecimal digits, be the
             same on all ranks, and be new at each start.
+
+    Args (RAM and other nodes):
+        ram_dir: The directory for the checkpoints in RAM, which should be on a tmpfs. Several jobs
+            may share it. The default is `/dev/shm/tierkeep-<uid>`. If the job uses an agent, the
+            agent's settings determine the directory.
+        ram_bytes_max: How much memory all files under `ram_dir` may use together, as in `"64GiB"`.
+            The default is up to 80 % of the available shared memory.
+        slots: How many checkpoints this rank keeps in RAM. A slot is a file in RAM that holds the
+            rank's shard of one checkpoint, until a later save reuses the file. The default is 2, or
+            3 for a run without a disk, and tierkeep may add slots if a tier is slow. With
+            `slots=1`, a save has to wait until the previous checkpoint is on disk.
         agent: Which agent (tierkeep's background process on each node) the job uses. Pass the path
             of an agent's socket, `"job"` to make the job start agents of its own, or False to use
             no agent. By default, the job uses the agent that is installed on this node. If there is
             none, a job on several nodes starts its own agents. If that is impossible, because the
             nodes lack the memory or cannot connect to each other, a job that saves to a shared
             folder runs without agents.
-        ram_dir: The directory for the checkpoints in RAM, which should be on a tmpfs. Several jobs
-            may share it. The default is `/dev/shm/tierkeep-<uid>`. If the job uses an agent, the
-            agent's settings determine the directory.
-        ram_bytes_max: How much memory all files under `ram_dir` may use together, as in `"64GiB"`.
-            The default is up to 80 % of the available shared memory.
         replicas: How many other nodes keep a copy (a replica) of each rank's shard in their RAM. A
             checkpoint survives the loss of this many nodes at once. The maximum is 16. The default
             is 1 if the nodes have agents that are connected to each other, and 0 otherwise. If a
@@ -185,26 +247,17 @@ class Checkpointer:
             groups of 8, and each group keeps the XOR of its shards (parity), from which one lost
             node's shards can be rebuilt. Parity saves memory: a node needs RAM for 2.3 times the
             size of its state, compared with 4 times for `"copies"`.
-        slots: How many checkpoints this rank keeps in RAM. A slot is a file in RAM that holds the
-            rank's shard of one checkpoint, until a later save reuses the file. The default is 2, or
-            3 for a run without a disk, and tierkeep may add slots if a tier is slow. With
-            `slots=1`, a save has to wait until the previous checkpoint is on disk.
+
+    Args (disk and bucket):
         disk_every: A saved step is written to disk if it is a multiple of this number. The default
             is 1.
         disk_replicas: Whether each shard that is written to this node's disk is also copied to
             another node's disk. By default, this is on if the run has replicas in RAM (see
             `replicas`) and the nodes share no folder.
-        keep_last, keep_every: Which checkpoints stay, on disk and in the bucket. tierkeep keeps the
-            newest `keep_last` checkpoints, by default 2 on disk and 3 in a bucket, and all steps
-            that are multiples of `keep_every`. The run records all its retention settings, and a
-            start that leaves one out inherits it. To turn off `keep_every`, `keep_best`,
-            `object_keep_every` or `object_keep_hours`, pass 0.
-        keep_best, metric, mode: `keep_best=3` keeps the three best checkpoints, in addition to the
-            newest ones. `metric` names the value to compare, which is a key of the `metrics` that
-            you pass to `save`. Set `mode` to `"min"` if small values are good, as for a loss, or to
-            `"max"` if large values are good, as for an accuracy. With several ranks, the lowest
-            rank's value is used. The best checkpoints go to the disk and the bucket even if
-            `disk_every` and `object_every` would skip their steps.
+        storage_options: Settings for the connection to the bucket, as in
+            `{"aws_endpoint": "http://host:9000"}`. The keys are those of the Rust library
+            `object_store`. They apply in addition to the environment variables `AWS_*`, `GOOGLE_*`
+            or `AZURE_*`.
         object_every: A saved step is uploaded to the bucket if it is a multiple of this number. The
             default is the value of `disk_every`. tierkeep uploads one checkpoint at a time. If the
             uploads cannot keep up with the saves, some steps are left out, but each checkpoint that
@@ -218,52 +271,10 @@ class Checkpointer:
         object_bytes_per_second_max: The highest rate at which this rank uploads to the bucket.
         object_compress: If True, floating-point tensors are compressed without loss for the upload,
             provided that this saves space.
-        capture: When the state is copied to RAM. With `"now"`, the default, `save` returns after it
-            has copied everything. With `"overlap"`, `save` returns earlier, and the parameters and
-            state of your optimizers are copied in the background while training continues. This
-            applies only to the optimizers that you have passed to the method `guard`, which makes
-            their next step wait for the copy.
-        busy: What a save does if all slots in RAM are still in use by earlier checkpoints. With
-            `"wait"`, the save waits for a free slot. With `"skip"`, training continues without
-            saving the step (the exceptions are listed below the arguments). If you pass neither,
-            saves wait, except during an outage: while a node or a tier does not answer, the methods
-            `loop` and `step` skip the save, so that training continues.
-        fresh: If True, the job starts over at step 0, and abandons the run's existing checkpoints,
-            so that it no longer resumes from them. As long as your script passes `fresh=True`,
-            every start does this, even a restart after a crash. To start over only once, use
-            `restore(rollback_to=0)` instead.
-        init_from: The weights that a new run starts from, at step 0. `restore` loads them if this
-            run has no checkpoint yet, and resumes from the run once it has one. It raises an error
-            if you name other weights than before. You can pass a model on the
-            Hugging Face Hub (`hf://org/model`), a model's folder, a safetensors or `torch.save`
-            file, or a checkpoint of Orbax or of PyTorch Distributed Checkpoint (DCP). You can also
-            pass another tierkeep run, whose newest checkpoint is then loaded. If that run is in a
-            bucket, it is read with the same `storage_options`. See `restore` for the details.
-        resume_from: Another tool's checkpoint that a new run continues from. This works like
-            `init_from`, but also takes over the optimizer's state and the step. You can pass a
-            `torch.save` file, or a checkpoint of DCP, Orbax or the Transformers Trainer. If you
-            pass a folder with several of these, tierkeep loads the newest.
-        resume_step: The step at which the checkpoint in `resume_from` was saved. By default,
-            tierkeep reads it from that checkpoint's content or name.
-        max_failures: After this many saves in a row have failed, the next save raises the error of
-            the last failed one. By default, there is no such limit.
-        check_state: By default, the first save warns about objects that you seem to have left out
-            of the state, and a finished run fails if you have changed its settings. Pass False to
-            turn both off.
-        stop_signals: The signals that make `loop` and `stop_requested` stop the job, as in
-            `["SIGUSR1"]`. The default is SIGTERM, plus SIGUSR1 and SIGUSR2, which Slurm and
-            submitit use to warn a job before they end it. If your script has its own handler for
-            SIGUSR1 or SIGUSR2, that signal does not stop the job unless you list it here. By
-            default, `loop` and the integrations for trainers also stop on Ctrl-C. With `[]`, no
-            signal stops the job.
-        threads: The number of threads that copy the state. By default, it depends on the size of
-            the state and on the number of cores.
-        publish: A repository on the Hugging Face Hub, as in `"hf://org/model"`. The lowest rank
-            uploads `state["model"]` to this repository, for each step that you `pin` and for the
-            last step. `close` waits for the upload of the last step. A failed upload is logged, and
-            does not affect training.
-        allow_pickle: The types whose instances tierkeep may pickle and unpickle, each as a class
-            or as `"module:Name"`.
+        disk_bytes_per_day_max, object_bytes_per_day_max: With `every="auto"`, these limit how much
+            each rank writes per day to the disk and to the bucket. The default for both is 1 TB.
+
+    Args (timeouts):
         timeouts_s: Timeouts that replace the defaults, as a mapping from a name to a number of
             seconds. The names are `lock_wait_s`, `attempt_wait_s`, `slot_wait_s`, `peer_wait_s`,
             `disk_wait_s`, `object_wait_s` and `object_grace_s`. The manual's page "Settings"
@@ -315,31 +326,46 @@ class Checkpointer:
         self,
         destination: str | os.PathLike[str],
         *,
-        disk: str | os.PathLike[str] | None = None,
-        storage_options: Mapping[str, str] | None = None,
+        # Settings that most jobs need
         every: int | Literal["auto"] | None = None,
-        every_minutes: float | None = None,
-        disk_bytes_per_day_max: int | str | None = None,
-        object_bytes_per_day_max: int | str | None = None,
-        rank: int | None = None,
-        world_size: int | None = None,
-        ranks: Iterable[int] | None = None,
-        replicated: Replicated | None = None,
-        job: str | None = None,
-        attempt_id: str | None = None,
-        agent: _agent.AgentOption = None,
-        ram_dir: str | os.PathLike[str] | None = None,
-        ram_bytes_max: int | str | None = None,
-        replicas: int | None = None,
-        redundancy: str | None = None,
-        slots: int | None = None,
-        disk_every: int | None = None,
-        disk_replicas: bool | None = None,
+        disk: str | os.PathLike[str] | None = None,
+        capture: Literal["now", "overlap"] | None = None,
+        init_from: str | os.PathLike[str] | None = None,
+        fresh: bool = False,
         keep_last: int | None = None,
         keep_every: int | None = None,
         keep_best: int | None = None,
         metric: str | None = None,
         mode: Literal["min", "max"] | None = None,
+        # Starting and saving
+        resume_from: str | os.PathLike[str] | None = None,
+        resume_step: int | None = None,
+        job: str | None = None,
+        every_minutes: float | None = None,
+        busy: Literal["wait", "skip"] | None = None,
+        max_failures: int | None = None,
+        check_state: bool | None = None,
+        allow_pickle: Iterable[str | type] = (),
+        threads: int | None = None,
+        stop_signals: Iterable[str | int] | None = None,
+        publish: str | None = None,
+        # Ranks
+        rank: int | None = None,
+        world_size: int | None = None,
+        ranks: Iterable[int] | None = None,
+        replicated: Replicated | None = None,
+        attempt_id: str | None = None,
+        # RAM and other nodes
+        ram_dir: str | os.PathLike[str] | None = None,
+        ram_bytes_max: int | str | None = None,
+        slots: int | None = None,
+        agent: _agent.AgentOption = None,
+        replicas: int | None = None,
+        redundancy: str | None = None,
+        # Disk and bucket
+        disk_every: int | None = None,
+        disk_replicas: bool | None = None,
+        storage_options: Mapping[str, str] | None = None,
         object_every: int | None = None,
         object_every_minutes: int | None = None,
         object_keep_last: int | None = None,
@@ -347,18 +373,9 @@ class Checkpointer:
         object_keep_hours: int | None = None,
         object_bytes_per_second_max: int | str | None = None,
         object_compress: bool | None = None,
-        capture: Literal["now", "overlap"] | None = None,
-        busy: Literal["wait", "skip"] | None = None,
-        fresh: bool = False,
-        init_from: str | os.PathLike[str] | None = None,
-        resume_from: str | os.PathLike[str] | None = None,
-        resume_step: int | None = None,
-        max_failures: int | None = None,
-        check_state: bool | None = None,
-        stop_signals: Iterable[str | int] | None = None,
-        threads: int | None = None,
-        publish: str | None = None,
-        allow_pickle: Iterable[str | type] = (),
+        disk_bytes_per_day_max: int | str | None = None,
+        object_bytes_per_day_max: int | str | None = None,
+        # Timeouts
         timeouts_s: Mapping[str, float] | None = None,
     ) -> None:
         arguments = dict(locals())
