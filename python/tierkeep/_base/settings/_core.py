@@ -33,7 +33,7 @@ def core_settings(
         )
     if url is None and (of_bucket := ", ".join(f"{it}=" for it in passed(BUCKET, arguments))):
         raise InvalidError(f"{path} is a directory: leave out {of_bucket}, only for a bucket")
-    return settings | place_settings({**arguments, **settings}, place, rank, world_size)
+    return settings | place_settings(arguments, place, rank, world_size)
 
 
 def place_settings(
@@ -41,6 +41,8 @@ def place_settings(
 ) -> dict[str, Any]:
     """Only the settings that say where a run is, from any options. Waits for no other rank."""
     found = {name: value(name, options) for name in having(PLACE)}
+    if found["storage_options"] is not None:
+        found["storage_options"] = dict(found["storage_options"])
     agent = _agent.requested(options.get("agent"), found["ram_dir"], found["ram_bytes_max"], place)
     found.update(rank=rank, world_size=world_size, agent=agent, object=place[1])
     return {**found, **(value("timeouts_s", options) or {})}

@@ -75,7 +75,7 @@ TOPICS = {
     "Disk and bucket": (
         Setting("disk_every", unsigned, VARIABLE | FLAG | CORE | DISK),
         Setting("disk_replicas", boolean, VARIABLE | CORE | DISK),
-        Setting("storage_options", lambda _, options: dict(options), CORE | PLACE | BUCKET),
+        Setting("storage_options", None, CORE | PLACE | BUCKET),
         Setting("object_every", unsigned, VARIABLE | FLAG | CORE | BUCKET),
         Setting("object_every_minutes", unsigned, VARIABLE | FLAG | CORE | BUCKET),
         Setting("object_keep_last", unsigned, VARIABLE | FLAG | CORE | BUCKET),
