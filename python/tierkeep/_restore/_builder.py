@@ -17,7 +17,7 @@ from tierkeep._base._notes import add_note
 from tierkeep._restore import _merge
 from tierkeep._state import _encoded, _gaps, _jax, _markers, _pickles, _tree, _types
 from tierkeep._state._paths import Exclude, Keys, place
-from tierkeep._state._types import MISSING
+from tierkeep._state._types import MISSING, is_torch_tensor
 from tierkeep._state.torch import _tensors
 from tierkeep.errors import InvalidError, TierkeepError, UnavailableError
 
@@ -299,20 +299,20 @@ class Builder:
         dtype, shape = self.entry(saved, keys)
         key = key_of(saved, shape)
         current = self.targets.get(key)
-        if current is not None and (saved.lib == "torch") == _is_torch(current):
+        if current is not None and (saved.lib == "torch") == is_torch_tensor(current):
             return current
         if current is not None:
             # The two names were saved from two libraries, as a torch tensor and a numpy view of it:
             # let them share memory again.
             return (
                 current.numpy()
-                if _is_torch(current)
+                if is_torch_tensor(current)
                 else _types.library("torch").from_numpy(current)
             )
         self.targets[key] = empty(saved.lib, dtype, shape, keys)
-        if isinstance(key, str) and key in self.strides and _is_torch(self.targets[key]):
+        if isinstance(key, str) and key in self.strides and is_torch_tensor(self.targets[key]):
             self.targets[key] = _tensors.empty_strided(self.targets[key], self.strides[key])
-        if saved.name in self.requires_grad and _is_torch(self.targets[key]):
+        if saved.name in self.requires_grad and is_torch_tensor(self.targets[key]):
             self.targets[key].requires_grad_()
         return self.targets[key]
 
@@ -356,13 +356,8 @@ def own(items: Sequence[Any], live: int = 0) -> Sequence[Any]:
     return items[:count]
 
 
-def _is_torch(tensor: object) -> bool:
-    torch = _types.torch_if_imported()
-    return torch is not None and isinstance(tensor, torch.Tensor)
-
-
 def _parameter(tensor: Any) -> Any:
-    if not _is_torch(tensor):
+    if not is_torch_tensor(tensor):
         return tensor
     torch = _types.torch_if_imported()
     learns = tensor.is_floating_point() or tensor.is_complex()

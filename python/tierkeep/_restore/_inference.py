@@ -24,7 +24,7 @@ def outside_inference_mode(call: Callable[P, R]) -> Callable[P, R]:
         if torch is None or not torch.is_inference_mode_enabled():
             return call(*args, **kwargs)
         states = [kwargs.get("state"), *args]
-        if any(param.is_inference() for state in states for param in _parameters(state, torch)):
+        if any(param.is_inference() for state in states for param in _parameters(state)):
             return call(*args, **kwargs)
         with torch.inference_mode(False):
             return call(*args, **kwargs)
@@ -32,8 +32,8 @@ def outside_inference_mode(call: Callable[P, R]) -> Callable[P, R]:
     return run
 
 
-def _parameters(state: Any, torch: Any) -> Iterator[Any]:
+def _parameters(state: Any) -> Iterator[Any]:
     """The parameters of the modules in the containers of `state`."""
     for _, live in _tree.leaves(state, tensors=False):
-        if isinstance(live, torch.nn.Module):
+        if _types.is_module(live):
             yield from live.parameters()

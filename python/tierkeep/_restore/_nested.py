@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import inspect
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -85,9 +86,7 @@ def _wrapped(cls: Any, wrapper: Callable[..., Any]) -> Iterator[None]:
 
 def _success(live: Any) -> Any:
     """What `live.load_state_dict` returns if everything fits."""
-    torch = _types.torch_if_imported()
-    is_module = torch is not None and isinstance(live, torch.nn.Module)
-    return torch.nn.Module().load_state_dict({}) if is_module else None
+    return sys.modules["torch"].nn.Module().load_state_dict({}) if _types.is_module(live) else None
 
 
 def _mapped(tree: Any, convert: Callable[[Any], Any]) -> Any:

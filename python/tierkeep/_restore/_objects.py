@@ -42,9 +42,8 @@ class Objects:
 
     def match(self, saved: Any, live: Any, keys: Keys, included: bool) -> None:
         """Plans the object `live` at the path `keys`."""
-        context, torch = self._context, _types.torch_if_imported()
+        context, is_module = self._context, _types.is_module(live)
         tree = saved.tree if isinstance(saved, _markers.Object) else saved
-        is_module = torch is not None and isinstance(live, torch.nn.Module)
         if included and isinstance(tree, _markers.Pickle) and (is_module or tree is saved):
             # `allow_pickle` names the type of this object, or that of its dict.
             _arguments.load_with_undo(
@@ -119,10 +118,11 @@ class Objects:
 
     def _match_other(self, tree: Any, live: Any, now: Any, keys: Keys) -> None:
         context, where = self._context, place(keys)
+        is_scaler = _types.is_a(live, "torch.amp.grad_scaler", "GradScaler")
         if isinstance(live, Rng):
             make = _arguments.planned(context, tree, now, keys)
             context.last.append(lambda: self.load_numbers(live, make(), keys))
-        elif _stateful.is_scaler(live) and getattr(tree, "entries", None) == [] and now:
+        elif is_scaler and getattr(tree, "entries", None) == [] and now:
             context.last.append(lambda: _stateful.keep_scaler(live, where))
         elif type(live).__module__.startswith("tierkeep."):
             make = _arguments.planned(context, tree, now, keys)

@@ -43,8 +43,7 @@ def applies(context: Context, saved: Any, live: Any) -> bool:
     is_plain = isinstance(saved, _markers.Tensor)
     if kind not in (_encoded.ShardedSubclass, _encoded.Subclass) and not is_plain:
         return False
-    torch = _types.torch_if_imported()
-    if torch is None or not isinstance(live, torch.Tensor):
+    if not _types.is_torch_tensor(live):
         return False
     is_sharded = _is_dtensor(live)
     if not is_plain:

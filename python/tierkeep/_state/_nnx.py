@@ -9,6 +9,8 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+from tierkeep._state._types import is_a
+
 
 def is_mutable(node: Any) -> bool:
     """Whether `node` is an NNX variable, or an NNX object such as a module."""
@@ -17,7 +19,7 @@ def is_mutable(node: Any) -> bool:
 
 def is_variable(node: Any) -> bool:
     """Whether `node` is an `nnx.Variable`. Its only child is its value."""
-    return isinstance(node, getattr(sys.modules.get("flax.nnx"), "Variable", ()))
+    return is_a(node, "flax.nnx", "Variable")
 
 
 def set_child(node: Any, key: Any, value: Any) -> None:

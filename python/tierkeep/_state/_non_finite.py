@@ -39,8 +39,7 @@ def _sums(leaf: Any) -> list[Any]:
             return []
         shards = [shard for shard in leaf.addressable_shards if shard.replica_id == 0]
         return [shard.data.sum(dtype="float32") for shard in shards]
-    numpy = sys.modules.get("numpy")
-    if numpy is not None and isinstance(leaf, numpy.ndarray) and leaf.dtype.kind == "f":
-        with numpy.errstate(all="ignore"):
+    if _types.is_a(leaf, "numpy", "ndarray") and leaf.dtype.kind == "f":
+        with sys.modules["numpy"].errstate(all="ignore"):
             return [leaf.sum(dtype="float64")]
     return []

@@ -11,13 +11,15 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
+from tierkeep._state._types import is_a
+
 #: An interpolation that has no other one inside.
 _INNERMOST = re.compile(r"\$\{\s*(\.*)([^${}]*?)\s*\}")
 
 
 def is_config(value: Any) -> bool:
     """Whether `value` is a container of OmegaConf."""
-    return isinstance(value, getattr(sys.modules.get("omegaconf"), "Container", ()))
+    return is_a(value, "omegaconf", "Container")
 
 
 def plain(config: Any) -> Any:

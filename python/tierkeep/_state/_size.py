@@ -34,10 +34,9 @@ def _future_moments(leaf: Any, world_size: int) -> int:
 
 
 def _tensors_in(leaf: Any) -> Iterator[Any]:
-    torch = _types.torch_if_imported()
-    if torch is not None and isinstance(leaf, torch.nn.Module):
+    if _types.is_module(leaf):
         yield from leaf.parameters()
-    elif torch is not None and isinstance(leaf, torch.optim.Optimizer):
+    elif _types.is_a(leaf, "torch.optim", "Optimizer"):
         yield from (value for _, value in _tree.leaves(list(getattr(leaf, "state", {}).values())))
     else:
         yield leaf

@@ -15,6 +15,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from tierkeep._state._types import is_torch_tensor
+
 
 def is_subclass(value: Any) -> bool:
     """Whether `value` is a tensor whose class implements torch's operators itself."""
@@ -82,9 +84,7 @@ def _only_part(tensor: Any) -> Any:
 
 
 def _has_same_form(part: Any, tensor: Any) -> bool:
-    if not isinstance(part, sys.modules["torch"].Tensor):
-        return False
-    return bool(part.shape == tensor.shape and part.dtype == tensor.dtype)
+    return is_torch_tensor(part) and bool(part.shape == tensor.shape and part.dtype == tensor.dtype)
 
 
 def _may_have_numbers(context: Any) -> bool:

@@ -12,10 +12,10 @@ from __future__ import annotations
 import collections
 import dataclasses
 import itertools
+import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
-from tierkeep._base.settings._versions import module_if_has
 from tierkeep._state import _jax, _omegaconf, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep.errors import InvalidError
@@ -34,12 +34,8 @@ Children = dict[Any, Any] | Sequence[Any]
 
 def is_tensor(live: Any) -> bool:
     """Whether `live` is a tensor of torch, or an array of numpy or JAX."""
-    torch, numpy = _types.torch_if_imported(), module_if_has("numpy", "ndarray")
-    return (
-        (torch is not None and isinstance(live, torch.Tensor))
-        or (numpy is not None and type(live) is numpy.ndarray)
-        or _jax.is_array(live)
-    )
+    ndarray = getattr(sys.modules.get("numpy"), "ndarray", None)
+    return _types.is_torch_tensor(live) or type(live) is ndarray or _jax.is_array(live)
 
 
 def is_object(live: Any) -> bool:

@@ -49,10 +49,22 @@ def torch_if_imported() -> Any:
     return module_if_has("torch", "optim")  # `import torch` defines the tensors and `nn` before it.
 
 
+def is_a(value: Any, module: str, name: str) -> bool:
+    """`isinstance` for a class of a library that may not be imported."""
+    return isinstance(value, getattr(sys.modules.get(module), name, ()))
+
+
+def is_torch_tensor(value: Any) -> bool:
+    return is_a(value, "torch", "Tensor")
+
+
+def is_module(value: Any) -> bool:
+    return is_a(value, "torch.nn", "Module")
+
+
 def is_optimizer(live: Any) -> bool:
     """Whether `live` is an optimizer of torch. Some wrappers only inherit from its class."""
-    torch = torch_if_imported()
-    return bool(torch and isinstance(live, torch.optim.Optimizer) and hasattr(live, "param_groups"))
+    return is_a(live, "torch.optim", "Optimizer") and hasattr(live, "param_groups")
 
 
 def plain_tensor_types() -> tuple[type, ...]:

@@ -152,5 +152,4 @@ def is_module(live: Any) -> bool:
 
 
 def library(live: Any) -> str:
-    torch = _types.torch_if_imported()
-    return "torch" if torch is not None and isinstance(live, torch.Tensor) else "numpy"
+    return "torch" if _types.is_torch_tensor(live) else "numpy"

@@ -26,7 +26,7 @@ from tierkeep._run import _new_settings
 from tierkeep._state import _markers
 from tierkeep._state._paths import Exclude
 from tierkeep._state._script import split_record
-from tierkeep._state.models._kinds import is_a
+from tierkeep._state._types import is_a
 from tierkeep._state.torch import _reach, _trained
 from tierkeep._state.torch._modules import is_partitioned
 from tierkeep._tierkeep import Found

@@ -17,8 +17,9 @@ import torch
 
 from tierkeep._job.checkpointer import driver
 from tierkeep._state import _markers, _sharded
+from tierkeep._state._types import is_a
 from tierkeep._state.models._compat import was_loaded
-from tierkeep._state.models._kinds import adapters_of, base_of, is_a, source_of
+from tierkeep._state.models._kinds import adapters_of, base_of, source_of
 from tierkeep._state.torch import _modules, _wrappers
 from tierkeep._tierkeep import Found
 from tierkeep.accelerate._common import RankState, named

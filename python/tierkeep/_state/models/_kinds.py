@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from tierkeep._state._types import is_a
 from tierkeep._state.torch import _wrappers
 
 _TRANSFORMERS, _DIFFUSERS = "transformers.modeling_utils", "diffusers.models.modeling_utils"
 LIBRARIES = (_TRANSFORMERS, _DIFFUSERS, "peft")
 SOURCE = "_tierkeep_init_from"
-
-
-def is_a(value: Any, module: str, name: str) -> bool:
-    """`isinstance` for a class of a library that may not be imported."""
-    return isinstance(value, getattr(sys.modules.get(module), name, ()))
 
 
 def is_transformer(model: Any) -> bool:

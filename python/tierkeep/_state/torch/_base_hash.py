@@ -19,7 +19,7 @@ import sys
 import zlib
 from typing import Any, NamedTuple
 
-from tierkeep._state import _encoded, _tree
+from tierkeep._state import _encoded, _tree, _types
 from tierkeep._state.torch import _shard_sums, _tensors, _wrappers
 from tierkeep.errors import InvalidError
 
@@ -124,7 +124,7 @@ def _check_storages(tensors: dict[str, Any]) -> None:
 def _identify_composite(name: str, tensor: Any, method: Method, hashes_scales: bool) -> Identity:
     torch = sys.modules["torch"]
     leaves = _tree.leaves(_encoded.encode(tensor))
-    parts = {keys: part for keys, part in leaves if isinstance(part, torch.Tensor)}
+    parts = {keys: part for keys, part in leaves if _types.is_torch_tensor(part)}
     scales = b""
     if not hashes_scales and all(("tensors", key) in parts for key in _OF_TORCHAO):
         mean, *_ = [parts.pop(("tensors", key)) for key in _OF_TORCHAO]

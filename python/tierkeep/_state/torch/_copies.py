@@ -7,16 +7,12 @@ import copy
 from dataclasses import dataclass
 from typing import Any
 
-from tierkeep._base.settings._versions import module_if_has
 from tierkeep._state import _tree, _types
 from tierkeep._state.torch import _tensors
 
 
 def is_tensor_or_array(value: Any) -> bool:
-    torch, numpy = _types.torch_if_imported(), module_if_has("numpy", "ndarray")
-    return (torch is not None and isinstance(value, torch.Tensor)) or (
-        numpy is not None and isinstance(value, numpy.ndarray)
-    )
+    return _types.is_torch_tensor(value) or _types.is_a(value, "numpy", "ndarray")
 
 
 @dataclass(slots=True)

@@ -15,8 +15,7 @@ from collections.abc import Callable, Sized
 from typing import Any, NamedTuple
 
 from tierkeep._base import _advice
-from tierkeep._base.settings._versions import module_if_has
-from tierkeep._state import _data_libraries
+from tierkeep._state import _data_libraries, _types
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -51,8 +50,7 @@ class WorldSizes(NamedTuple):
 
 def is_loader(live: Any) -> bool:
     """Whether `live` is a `StatefulDataLoader`."""
-    module = module_if_has("torchdata.stateful_dataloader", "StatefulDataLoader")
-    return module is not None and isinstance(live, module.StatefulDataLoader)
+    return _types.is_a(live, "torchdata.stateful_dataloader", "StatefulDataLoader")
 
 
 def dataset_length(loader: Any) -> int | None:

@@ -5,12 +5,11 @@ This is only a reason to compare the ranks' tensors (`_run/_store_once.py`). It 
 
 from __future__ import annotations
 
-import sys
 import weakref
 from typing import Any
 
 from tierkeep._cluster.ranks.store import distributed
-from tierkeep._state import _tree
+from tierkeep._state import _tree, _types
 from tierkeep._state.torch._trained import Trained
 
 _models: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
@@ -36,9 +35,8 @@ def is_in(state: Any) -> bool:
 def _spans_all_ranks(wrapper: Any) -> bool:
     """The wrapper may be compiled."""
     dist = distributed()
-    nn = sys.modules["torch"].nn
-    if dist is None or not isinstance(wrapper, nn.Module):
+    if dist is None or not _types.is_module(wrapper):
         return False
     wrapper = getattr(wrapper, "_orig_mod", wrapper)
-    is_ddp = isinstance(wrapper, nn.parallel.DistributedDataParallel)
+    is_ddp = _types.is_a(wrapper, "torch.nn.parallel", "DistributedDataParallel")
     return is_ddp and bool(wrapper.process_group.size() == dist.get_world_size())

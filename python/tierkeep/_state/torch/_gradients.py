@@ -17,6 +17,7 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from tierkeep._base._changes import Changes
+from tierkeep._state._types import is_module
 from tierkeep._state._variables import attributes
 from tierkeep._state.torch import _optimizers, _tensors
 from tierkeep._state.torch._hooks import add_hook, uncompiled
@@ -77,11 +78,10 @@ class Gradients:
 
     def watch(self, objects: Iterable[Any]) -> None:
         """Called with the objects in the state that the training begins with."""
-        module = sys.modules["torch"].nn.Module
         for live in objects:
             self._optimizers.update((id(one), one) for one in _optimizers.held_by(live))
             held = (live, *attributes(live).values())
-            self._modules.update((id(one), one) for one in held if isinstance(one, module))
+            self._modules.update((id(one), one) for one in held if is_module(one))
         if not self._optimizers or self._is_hooked:
             return
         self._is_hooked, known = True, weakref.ref(self)

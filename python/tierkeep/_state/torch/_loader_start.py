@@ -26,7 +26,7 @@ from typing import Any
 from tierkeep._base import _advice
 from tierkeep._base._notes import add_note
 from tierkeep._base.settings._versions import module_if_has, require_names
-from tierkeep._state import _encoded, _tree
+from tierkeep._state import _encoded, _tree, _types
 from tierkeep._state._rng import Rng, imported_states, is_generator
 from tierkeep._state.torch._data_position import UNSTARTED, sampler_of
 from tierkeep.errors import InvalidError
@@ -181,8 +181,7 @@ def _finish_epoch(loader: Any, position: State) -> None:
     if loader.num_workers:
         iterator._shutdown_workers()
     sampler = sampler_of(loader)
-    samplers = module_if_has(f"{_PACKAGE}.sampler", "StatefulDistributedSampler")
-    if samplers is not None and isinstance(sampler, samplers.StatefulDistributedSampler):
+    if _types.is_a(sampler, f"{_PACKAGE}.sampler", "StatefulDistributedSampler"):
         sampler.next_yielded = None  # Or it would skip all rows of the next epoch.
 
 

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from tierkeep._base._notes import add_note
 from tierkeep._state import _sharded
-from tierkeep._state._types import torch_if_imported
+from tierkeep._state._types import is_module
 from tierkeep._state.torch import _wrappers
 
 _HOOKS = ("_load_state_dict_pre_hooks", "_load_state_dict_post_hooks", "_state_dict_hooks")
@@ -28,8 +28,7 @@ def module_state(module: Any) -> dict[str, Any]:
 
 def is_partitioned(module: Any) -> bool:
     """Whether `deepspeed/_hosted.py` has marked the module's parameters as those of ZeRO 3."""
-    torch = torch_if_imported() if "deepspeed" in sys.modules else None
-    may_be = torch is not None and isinstance(module, torch.nn.Module)
+    may_be = "deepspeed" in sys.modules and is_module(module)
     return may_be and any(hasattr(param, "tierkeep_partition") for param in module.parameters())
 
 

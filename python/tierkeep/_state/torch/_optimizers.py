@@ -251,12 +251,11 @@ def cast_moments(optimizer: Any, casts: Collection[tuple[str, str]]) -> None:
     """Casts moments to the dtype of their parameter if `restore` has cast weights in the same way.
     `casts` has the (saved, live) names of these dtypes.
     """
-    torch = sys.modules["torch"]
     for param, state in getattr(optimizer, "state", {}).items():
-        if not isinstance(param, torch.Tensor) or not isinstance(state, dict):
+        if not _types.is_torch_tensor(param) or not isinstance(state, dict):
             continue
         for name, value in state.items():
-            is_moment = name != "step" and isinstance(value, torch.Tensor)
+            is_moment = name != "step" and _types.is_torch_tensor(value)
             if is_moment and (dtype_name(value), dtype_name(param)) in casts:
                 state[name] = value.to(param.dtype)
 
@@ -332,7 +331,6 @@ def _repair(optimizer: Any, tree: dict[str, Any]) -> str | None:
     """Undoes the loader's casts. Returns the path of a value where this
     failed; None if all is well.
     """
-    torch = sys.modules["torch"]
     state = getattr(optimizer, "state", None)
     if not isinstance(tree, dict) or not is_standard(tree) or not isinstance(state, dict):
         return None
@@ -348,38 +346,34 @@ def _repair(optimizer: Any, tree: dict[str, Any]) -> str | None:
             continue
         for name, value in ours.items():
             if name in theirs:
-                theirs[name] = _uncast(value, theirs[name], by_reference, torch)
-                if _is_cast(value, theirs[name], torch):
+                theirs[name] = _uncast(value, theirs[name], by_reference)
+                if _is_cast(value, theirs[name]):
                     return f"state/{index}/{name}"
     return None
 
 
-def _uncast(ours: Any, theirs: Any, by_reference: bool, torch: Any) -> Any:
+def _uncast(ours: Any, theirs: Any, by_reference: bool) -> Any:
     """The value `theirs` that the optimizer has loaded, without the loader's cast: the saved
     value `ours` on the same device. `by_reference`: torch's own loader ran, which also changes
     strings and NamedTuples.
     """
-    if isinstance(ours, torch.Tensor) and isinstance(theirs, torch.Tensor):
-        if ours.dtype == theirs.dtype or ours.shape != theirs.shape:
-            return theirs
-        return ours.to(device=theirs.device)
+    if _types.is_torch_tensor(ours) and _types.is_torch_tensor(theirs):
+        return ours.to(device=theirs.device) if _is_cast(ours, theirs) else theirs
     if isinstance(ours, dict) and isinstance(theirs, dict):
         for name, value in ours.items():
             if name in theirs:
-                theirs[name] = _uncast(value, theirs[name], by_reference, torch)
+                theirs[name] = _uncast(value, theirs[name], by_reference)
         return theirs
     if not by_reference:
         return theirs
     if type(ours) in (list, tuple) and type(theirs) is type(ours) and len(ours) == len(theirs):
-        return type(ours)(
-            _uncast(a, b, by_reference, torch) for a, b in zip(ours, theirs, strict=True)
-        )
+        return type(ours)(_uncast(a, b, by_reference) for a, b in zip(ours, theirs, strict=True))
     # The loader rebuilds each iterable from a generator. Other changes are the optimizer's own.
     is_garbled = isinstance(theirs, str) and theirs.startswith("<generator object")
     is_rebuilt = type(ours) is type(theirs) and type(ours) not in (list, tuple, str)
     return ours if is_garbled or (is_rebuilt and isinstance(ours, Iterable)) else theirs
 
 
-def _is_cast(ours: Any, theirs: Any, torch: Any) -> bool:
-    tensors = isinstance(ours, torch.Tensor) and isinstance(theirs, torch.Tensor)
+def _is_cast(ours: Any, theirs: Any) -> bool:
+    tensors = _types.is_torch_tensor(ours) and _types.is_torch_tensor(theirs)
     return tensors and ours.dtype != theirs.dtype and ours.shape == theirs.shape

@@ -86,8 +86,7 @@ def _put_into(scheduler: Any, rate: Rate) -> None:
 
 def is_scheduler(live: Any) -> bool:
     """Whether `live` is a scheduler of torch, also inside the wrapper of Accelerate."""
-    torch = _types.torch_if_imported()
-    return torch is not None and isinstance(unwrapped(live), torch.optim.lr_scheduler.LRScheduler)
+    return _types.is_a(unwrapped(live), "torch.optim.lr_scheduler", "LRScheduler")
 
 
 def unwrapped(live: Any) -> Any:

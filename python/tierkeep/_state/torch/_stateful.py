@@ -8,8 +8,7 @@ import sys
 from typing import Any
 
 from tierkeep._base._notes import add_note
-from tierkeep._base.settings._versions import module_if_has
-from tierkeep._state import _markers
+from tierkeep._state import _markers, _types
 from tierkeep._state._rng import Rng
 from tierkeep._state.torch import _loader_start
 
@@ -36,12 +35,6 @@ def load(live: Any, tree: Any, where: str) -> Any:
     return live
 
 
-def is_scaler(live: Any) -> bool:
-    """Whether `live` is a `GradScaler` of torch."""
-    module = module_if_has("torch.amp.grad_scaler", "GradScaler")
-    return module is not None and isinstance(live, module.GradScaler)
-
-
 def keep_scaler(scaler: Any, where: str) -> Any:
     """Keeps the scaler's own scale, because the checkpoint has none: the scaler
     was off when it was saved.
@@ -65,8 +58,7 @@ def object_differs(saved: Any, live: Any, now: Any) -> str | None:
     if tree is saved and not isinstance(saved, _markers.Mapping):
         return f"saved as {_markers.kind(saved)}, an object with state_dict in the state"
     keys = {key for key, _ in tree.entries} if isinstance(tree, _markers.Mapping) else set()
-    schedulers = module_if_has("torch.optim.lr_scheduler", "LRScheduler")
-    is_scheduler = schedulers is not None and isinstance(live, schedulers.LRScheduler)
+    is_scheduler = _types.is_a(live, "torch.optim.lr_scheduler", "LRScheduler")
     if is_scheduler and "last_epoch" in now and "last_epoch" not in keys:
         return "saved as something other than a scheduler"
     if isinstance(live, Rng) and "python" not in keys:

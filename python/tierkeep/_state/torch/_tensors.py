@@ -20,24 +20,23 @@ def copy(live: Any, source: Any) -> None:
     """Copies `source` into `live`, a tensor or array of the same shape. Casts if the
     dtypes differ.
     """
-    torch = _types.torch_if_imported()
-    if torch is not None and isinstance(live, torch.Tensor):
+    if _types.is_torch_tensor(live):
+        torch = sys.modules["torch"]
         if not isinstance(source, torch.Tensor):
             source = torch.from_numpy(source)
         with torch.no_grad():
             live.detach().copy_(source.detach())
         return
-    if torch is not None and isinstance(source, torch.Tensor):
+    if _types.is_torch_tensor(source):
         source = source.detach().cpu().numpy()
     live[...] = source
 
 
 def like(live: Any, shape: tuple[int, ...] | None = None) -> Any:
     """New contiguous memory on the CPU, with the dtype of `live` and its shape (or `shape`)."""
-    torch = _types.torch_if_imported()
     size = live.shape if shape is None else shape
-    if torch is not None and isinstance(live, torch.Tensor):
-        return torch.empty(size, dtype=live.dtype, device="cpu")
+    if _types.is_torch_tensor(live):
+        return sys.modules["torch"].empty(size, dtype=live.dtype, device="cpu")
     return sys.modules["numpy"].empty(size, dtype=live.dtype)
 
 
@@ -109,8 +108,7 @@ def mark_changed(lives: list[Any]) -> None:
 
 def is_expanded(live: Any) -> bool:
     """Whether elements of a torch tensor share memory, as after `expand`."""
-    torch = _types.torch_if_imported()
-    if torch is None or not isinstance(live, torch.Tensor) or live.layout != torch.strided:
+    if not _types.is_torch_tensor(live) or live.layout != sys.modules["torch"].strided:
         return False
     return 0 in live.stride() and any(
         size > 1 and not stride for size, stride in zip(live.shape, live.stride(), strict=True)
@@ -140,8 +138,7 @@ def one_of_each(tensor: Any, expanded: Any) -> Any:
 
 def is_lazy(live: Any) -> bool:
     """Whether `live` is a lazy tensor of torch, which gets its shape at the first forward."""
-    torch = _types.torch_if_imported()
-    return torch is not None and isinstance(live, torch.nn.parameter.UninitializedTensorMixin)
+    return _types.is_a(live, "torch.nn.parameter", "UninitializedTensorMixin")
 
 
 def is_plain(param: Any) -> bool:
@@ -173,7 +170,6 @@ def dtype_name(tensor: Any) -> str:
 
 def to_bytes(tensor: Any) -> bytes:
     """The bytes of a contiguous tensor or array on the CPU."""
-    torch = _types.torch_if_imported()
-    if torch is not None and isinstance(tensor, torch.Tensor):
-        tensor = tensor.reshape(-1).view(torch.uint8).numpy()
+    if _types.is_torch_tensor(tensor):
+        tensor = tensor.reshape(-1).view(sys.modules["torch"].uint8).numpy()
     return bytes(tensor.tobytes())

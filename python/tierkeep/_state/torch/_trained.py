@@ -21,6 +21,7 @@ from collections.abc import Iterable, Sized
 from typing import Any, NamedTuple
 
 from tierkeep._state import _encoded, _markers, _tree, _types
+from tierkeep._state._types import is_torch_tensor
 from tierkeep._state.torch import _base_hash, _modules, _tensors, _wrappers
 from tierkeep._state.torch._base_hash import Identity, Method
 
@@ -54,7 +55,7 @@ class Trained:
         frozen = {n for n, t in state.items() if isinstance(t, parameter) and not t.requires_grad}
         # A quantized weight has more entries, as in `weight.absmax`.
         base = {name: value for name, value in state.items() if _is_below(name, frozen)}
-        base = {name: value for name, value in base.items() if _is_tensor(value)}
+        base = {name: value for name, value in base.items() if is_torch_tensor(value)}
         #: Maps the entries that saves leave out to the version of their tensor.
         self.frozen = {name: _version(value) for name, value in base.items()}
         self._checksums = {name: _checksums(value) for name, value in base.items()}
@@ -79,7 +80,7 @@ class Trained:
             )
         self._entries = len(state)
         trained = {name: value for name, value in state.items() if name not in self.frozen}
-        return {name: v.detach() if _is_tensor(v) else v for name, v in trained.items()}
+        return {name: v.detach() if is_torch_tensor(v) else v for name, v in trained.items()}
 
     def follow(self, earlier: Trained) -> None:
         """Takes the place of `earlier`, which has the same model, in the saves of one run."""
@@ -243,10 +244,6 @@ def _is_below(name: str, parents: set[str]) -> bool:
     return bool(name)
 
 
-def _is_tensor(value: Any) -> bool:
-    return isinstance(value, sys.modules["torch"].Tensor)
-
-
 def _version(tensor: Any) -> int:
     """torch counts the writes to a tensor, except those through `.data`."""
     return 0 if tensor.is_inference() else int(tensor._version)
@@ -294,7 +291,7 @@ def _sums(local: Any, order: list[int]) -> Any:
     """
     torch = sys.modules["torch"]
     if _encoded.is_composite(local):
-        parts = [_local(t) for _, t in _tree.leaves(_encoded.encode(local)) if _is_tensor(t)]
+        parts = [_local(t) for _, t in _tree.leaves(_encoded.encode(local)) if is_torch_tensor(t)]
         sums = [_sums(part, _order(part)) for part in parts if part is not None]
         return torch.cat([torch.empty(0, dtype=torch.uint8, device="cpu"), *sums])
     data = local.detach().permute(order).contiguous().as_strided((local.numel(),), (1,))
