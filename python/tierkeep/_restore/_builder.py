@@ -180,7 +180,7 @@ class Builder:
         if isinstance(saved, _markers.NamedTuple | _markers.Dataclass):
             values = plan(saved.fields.items())
             if kind is _encoded.Subclass:  # Raises before anything has changed.
-                _encoded.subclass_named(_merge.here(saved.fields["type_name"]), like)
+                _encoded.subclass_named(_markers.here(saved.fields["type_name"]), like)
             if kind is not None:
                 return lambda: kind(*values()).decode(like)
             if isinstance(saved, _markers.NamedTuple):

@@ -11,7 +11,7 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from tierkeep._restore import _arguments, _merge, _replaced, _sharded_subclasses, _stages
+from tierkeep._restore import _arguments, _replaced, _sharded_subclasses, _stages
 from tierkeep._restore._builder import Make, own
 from tierkeep._restore._context import Context
 from tierkeep._restore._copy_plan import facts_of
@@ -74,10 +74,8 @@ class Containers:
             return _sharded_subclasses.planned(self._context, saved, live, keys, in_place=True)
         if _encoded.kind_of(saved):
             return self._match_encoded(saved, live, keys) if included else lambda: live
-        if _tree.is_node(live):
-            tree = saved.tree if isinstance(saved, _markers.Object) else saved
-            if isinstance(tree, _markers.Mapping):
-                return self._match_node(tree, live, keys, included)
+        if _tree.is_node(live) and isinstance(tree := _markers.bare(saved), _markers.Mapping):
+            return self._match_node(tree, live, keys, included)
         if _nnx.is_mutable(live):
             if included:
                 self._differences.add(
@@ -179,7 +177,7 @@ class Containers:
 
     def _match_encoded(self, saved: _markers.NamedTuple, live: Any, keys: Keys) -> Make:
         kind = _encoded.kind_of(saved)
-        fields = {name: _merge.here(value) for name, value in saved.fields.items()}
+        fields = {name: _markers.here(value) for name, value in saved.fields.items()}
         if kind is _encoded.Key and _jax.is_key(live):
             return self._match_key(fields["impl"], saved.fields["data"], live, keys)
         if kind is _encoded.Key and is_tensor(live):

@@ -30,14 +30,9 @@ def add_rank(tree: Any, theirs: Any, shard: Found) -> None:
     _add(tree, theirs)
 
 
-def here(saved: Any) -> Any:
-    """The saved value itself, also if only other ranks saved it."""
-    return saved.tree if isinstance(saved, _markers.Foreign) else saved
-
-
 def _add(ours: Any, theirs: Any) -> None:
     """Adds to `ours` the values that only `theirs` has."""
-    ours, theirs = _bare(ours), _bare(theirs)
+    ours, theirs = _markers.bare(ours), _markers.bare(theirs)
     if is_gap(theirs):
         return
     if isinstance(ours, _markers.Foreign):
@@ -82,7 +77,7 @@ def _foreign(tree: Any, *, inner: bool) -> Any:
     """Marks a value as saved by other ranks only, and every value below it too, because the ranks
     that have it may differ in each.
     """
-    below = _bare(tree)
+    below = _markers.bare(tree)
     if is_gap(below):
         return below
     if isinstance(below, _markers.Mapping):
@@ -96,7 +91,3 @@ def _foreign(tree: Any, *, inner: bool) -> Any:
         else:
             tree.tree = marked
     return _markers.Foreign(tree, [], inner)
-
-
-def _bare(tree: Any) -> Any:
-    return tree.tree if isinstance(tree, _markers.Object) else tree

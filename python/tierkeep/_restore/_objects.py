@@ -43,7 +43,7 @@ class Objects:
     def match(self, saved: Any, live: Any, keys: Keys, included: bool) -> None:
         """Plans the object `live` at the path `keys`."""
         context, is_module = self._context, _types.is_module(live)
-        tree = saved.tree if isinstance(saved, _markers.Object) else saved
+        tree = _markers.bare(saved)
         if included and isinstance(tree, _markers.Pickle) and (is_module or tree is saved):
             # `allow_pickle` names the type of this object, or that of its dict.
             _arguments.load_with_undo(

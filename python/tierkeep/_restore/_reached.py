@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep._restore import _merge
 from tierkeep._restore._context import Context
 from tierkeep._restore._differences import some
 from tierkeep._restore._loads import Load, Stage
@@ -28,7 +27,7 @@ def split(tree: Any) -> tuple[Any, Parts]:
     """A saved optimizer without these parts, and the parts."""
     rows = tree.entries if isinstance(tree, _markers.Mapping) else ()
     parts = {
-        key: {name: _merge.here(value) for name, value in _merge.here(part).entries}
+        key: {name: _markers.here(value) for name, value in _markers.here(part).entries}
         for key, part in rows
         if type(key) is str and key in _reach.KEYS
     }

@@ -69,7 +69,7 @@ class SavedShards:
     def own(self, saved: Any, keys: Keys) -> list[Shard]:
         """The shards that the marker itself describes, and that other ranks do not add to it."""
         if _encoded.kind_of(saved) is _encoded.ShardedSubclass:
-            rows = _merge.here(saved.fields["shards"]).entries
+            rows = _markers.here(saved.fields["shards"]).entries
             rows = [row for row in rows if not isinstance(row[1], _markers.Foreign)]
             return [
                 Shard(_encoded.shard_offset(key), self.form(shard, keys).shape, shard)
@@ -227,7 +227,7 @@ def _name_of(saved: Any) -> str:
     """The path at which a sharded tensor was saved. Empty for other tensors."""
     if isinstance(saved, _markers.Tensor):
         return saved.name[:-1] if saved.name.endswith("#") else ""
-    return str(_merge.here(saved.fields.get("name", "")))
+    return str(_markers.here(saved.fields.get("name", "")))
 
 
 def _sharded_subclasses(saved: Any) -> Iterator[Any]:

@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from tierkeep._base import _advice
-from tierkeep._restore import _merge
 from tierkeep._restore._builder import Make
 from tierkeep._restore._context import Context
 from tierkeep._restore._loads import is_same
@@ -137,12 +136,12 @@ def _own_shard(context: Context, saved: Any, box: _sharded.Box, keys: Keys) -> A
 
 
 def _is_same_class(saved: Any, live: Any) -> bool:
-    return bool(_merge.here(saved.fields["type_name"]) == _types.name_of(type(live)))
+    return bool(_markers.here(saved.fields["type_name"]) == _types.name_of(type(live)))
 
 
 def _parts_of(saved: Any) -> dict[str, Any]:
-    rows = _merge.here(saved.fields["tensors"]).entries
-    return {name: _merge.here(part) for name, part in rows}
+    rows = _markers.here(saved.fields["tensors"]).entries
+    return {name: _markers.here(part) for name, part in rows}
 
 
 def _has_same_parts(context: Context, saved: Any, live: Any, keys: Keys) -> bool:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from tierkeep._restore._merge import here
 from tierkeep._state import _markers
+from tierkeep._state._markers import here
 from tierkeep._state.torch import _optimizers
 from tierkeep._state.torch._named_optimizer import NamedOptimizer
 
@@ -25,7 +25,7 @@ def regrouped(saved: Any, live: Any) -> Any:
     if not are_of_stages(live):
         return saved
     lives = live if type(live) is list else [live]
-    trees = [_tree_of(one) for one in (saved if type(saved) is list else [saved])]
+    trees = [_markers.bare(here(one)) for one in (saved if type(saved) is list else [saved])]
     if not all(map(_is_named, trees)):
         return saved
     saved_names = [_optimizers.in_groups(tree) for tree in trees]
@@ -38,11 +38,6 @@ def regrouped(saved: Any, live: Any) -> Any:
     for index, own in enumerate(names):
         made.append(_markers.Object(_selected(trees, own, unknown if index == 0 else set())))
     return made if type(live) is list else made[0]
-
-
-def _tree_of(saved: Any) -> Any:
-    saved = here(saved)
-    return saved.tree if isinstance(saved, _markers.Object) else saved
 
 
 def _is_named(tree: Any) -> bool:

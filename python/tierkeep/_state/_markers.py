@@ -169,6 +169,16 @@ def children(saved: Any) -> dict[Any, Any] | None:
 def at(tree: Any, *keys: str) -> Any:
     """The saved value below these keys of dicts and objects; None if there is none."""
     for key in keys:
-        tree = tree.tree if isinstance(tree, Object) else tree
+        tree = bare(tree)
         tree = dict(tree.entries).get(key) if isinstance(tree, Mapping) else None
-    return tree.tree if isinstance(tree, Object) else tree
+    return bare(tree)
+
+
+def here(saved: Any) -> Any:
+    """The saved value itself, also if only other ranks saved it."""
+    return saved.tree if isinstance(saved, Foreign) else saved
+
+
+def bare(saved: Any) -> Any:
+    """The state of a saved object; any other value itself."""
+    return saved.tree if isinstance(saved, Object) else saved

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
 from tierkeep._state import _markers, _tree, _types
+from tierkeep._state._markers import here
 from tierkeep._state.torch._modules import hooks_of
 from tierkeep._state.torch._stateful import load
 from tierkeep._state.torch._tensors import dtype_name
@@ -222,13 +223,13 @@ def in_groups(tree: _markers.Mapping) -> set[Any]:
 
 def names_by_group(tree: _markers.Mapping) -> list[list[Any]]:
     """The names of the parameters in each saved parameter group."""
-    rows = [row for group in saved_groups(tree) for row in getattr(_here(group), "entries", ())]
-    return [[_here(name) for name in _here(names)] for key, names in rows if key == "params"]
+    rows = [row for group in saved_groups(tree) for row in getattr(here(group), "entries", ())]
+    return [[here(name) for name in here(names)] for key, names in rows if key == "params"]
 
 
 def saved_groups(tree: _markers.Mapping) -> list[Any]:
     """The saved parameter groups of an optimizer."""
-    groups = _here(dict(row for row in tree.entries if isinstance(row[0], str)).get("param_groups"))
+    groups = here(dict(row for row in tree.entries if isinstance(row[0], str)).get("param_groups"))
     return groups if type(groups) is list else []
 
 
@@ -237,14 +238,9 @@ def groups_like(tree: _markers.Mapping, live: list[dict[str, Any]]) -> list[dict
     still there; an empty dict if there is none.
     """
     of_name = {name: group for group in live for name in group["params"]}
-    groups = _here(dict(row for row in tree.entries if isinstance(row[0], str))["param_groups"])
-    names = [_here(dict(getattr(_here(group), "entries", ())).get("params")) for group in groups]
+    groups = here(dict(row for row in tree.entries if isinstance(row[0], str))["param_groups"])
+    names = [here(dict(getattr(here(group), "entries", ())).get("params")) for group in groups]
     return [next((of_name[n] for n in of or () if n in of_name), {}) for of in names]
-
-
-def _here(saved: Any) -> Any:
-    """The saved value itself, also if only other ranks saved it."""
-    return saved.tree if isinstance(saved, _markers.Foreign) else saved
 
 
 def cast_moments(optimizer: Any, casts: Collection[tuple[str, str]]) -> None:

@@ -54,7 +54,7 @@ def object_differs(saved: Any, live: Any, now: Any) -> str | None:
     An object may have any tree as its state. Schedulers accept any dict, and
     then fail during training.
     """
-    tree = saved.tree if isinstance(saved, _markers.Object) else saved
+    tree = _markers.bare(saved)
     if tree is saved and not isinstance(saved, _markers.Mapping):
         return f"saved as {_markers.kind(saved)}, an object with state_dict in the state"
     keys = {key for key, _ in tree.entries} if isinstance(tree, _markers.Mapping) else set()
