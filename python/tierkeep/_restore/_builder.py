@@ -256,15 +256,8 @@ class Builder:
 
     def _all_pickles(self) -> Iterator[bytes]:
         """A generator, because only an error needs them."""
-        pending = [getattr(self.found, "tree", None)]
-        while pending:
-            saved = pending.pop()
-            if isinstance(saved, _markers.Pickle):
-                yield saved.data
-            elif isinstance(saved, _markers.Object):
-                pending.append(saved.tree)
-            else:
-                pending += (_markers.children(saved) or {}).values()
+        tree = getattr(self.found, "tree", None)
+        yield from (one.data for one in _markers.find(tree, lambda v: type(v) is _markers.Pickle))
 
     def make_tensor(self, saved: _markers.Tensor, keys: Keys) -> Make:
         """Plans a new tensor. A JAX array becomes a numpy array if the script has not

@@ -240,13 +240,10 @@ class Containers:
             return True
         if self._builder.is_flat(saved, keys):
             return False
-        rows: list[tuple[Any, Any]] = []
         if isinstance(saved, _markers.Mapping):
             rows = self._builder.entries(saved, keys)
-        elif isinstance(saved, _markers.NamedTuple | _markers.Dataclass):
-            rows = list(saved.fields.items())
-        elif type(saved) in (list, tuple, _markers.Deque):
-            rows = list(enumerate(_items(saved)))
+        else:
+            rows = list((_markers.children(saved) or {}).items())
         found = False
         for key, value in rows:
             # No short circuit, because every tensor and object must be recorded.
@@ -322,7 +319,7 @@ class Containers:
         return make
 
     def _match_sequence(self, saved: Any, live: Any, keys: Keys, included: bool) -> Make:
-        items = _items(saved)
+        items = saved.items if isinstance(saved, _markers.Deque) else saved
         is_live = type(live) in _tree.SEQUENCES
         if not is_live:
             if not included and live is not MISSING:
@@ -480,11 +477,6 @@ def _with_new_containers(live: Any) -> Any:
     if not any(new is not live[key] or _jax.is_array(new) for key, new in rows.items()):
         return live
     return rows if type(live) is dict else type(live)(rows.values())
-
-
-def _items(saved: Any) -> Sequence[Any]:
-    items: Sequence[Any] = saved.items if isinstance(saved, _markers.Deque) else saved
-    return items
 
 
 def _may_hold(saved: Any) -> bool:

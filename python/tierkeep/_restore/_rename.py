@@ -93,12 +93,7 @@ def _rows(saved: Any) -> list[tuple[str, Any]]:
     """The children of a container, with the last component of their path."""
     if isinstance(saved, _markers.Mapping):
         return [(_component(key), value) for key, value in saved.entries]
-    if isinstance(saved, _markers.NamedTuple | _markers.Dataclass):
-        return [(_component(name), value) for name, value in saved.fields.items()]
-    items = saved.items if isinstance(saved, _markers.Deque) else saved
-    if isinstance(items, list | tuple):
-        return [(_component(index), value) for index, value in enumerate(items)]
-    return []
+    return [(_component(key), value) for key, value in (_markers.children(saved) or {}).items()]
 
 
 def _component(key: Any) -> str:

@@ -46,9 +46,7 @@ def _named_tree(shard: Found, job: Job) -> Any:
     """The tree of a shard, with optimizers by name: a parameter has another number on each rank."""
     tree, record = _script.split_record(shard.tree)
     for path, names in record.params.items() if record else ():
-        saved = tree
-        for key in split_path(path):
-            saved = (_markers.children(saved) or {}).get(key)
+        saved = _markers.below(tree, split_path(path))
         if isinstance(saved, _markers.Object) and path in job.params:
             saved.tree = _optimizers.by_name(saved.tree, names) or saved.tree
     return tree

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from tierkeep._restore import _merge
@@ -68,7 +67,7 @@ class SavedShards:
 
     def own(self, saved: Any, keys: Keys) -> list[Shard]:
         """The shards that the marker itself describes, and that other ranks do not add to it."""
-        if _encoded.kind_of(saved) is _encoded.ShardedSubclass:
+        if _is_sharded_subclass(saved):
             rows = _markers.here(saved.fields["shards"]).entries
             rows = [row for row in rows if not isinstance(row[1], _markers.Foreign)]
             return [
@@ -132,7 +131,7 @@ class SavedShards:
             table = found.tensors
             if any(map(_may_be_part, table)):
                 self._tables[found.rank] = table
-                for marker in _sharded_subclasses(found.tree):
+                for marker in _markers.find(found.tree, _is_sharded_subclass):
                     markers.setdefault(_name_of(marker), []).append(marker)
         return markers
 
@@ -230,12 +229,8 @@ def _name_of(saved: Any) -> str:
     return str(_markers.here(saved.fields.get("name", "")))
 
 
-def _sharded_subclasses(saved: Any) -> Iterator[Any]:
-    if _encoded.kind_of(saved) is _encoded.ShardedSubclass:
-        yield saved
-        return
-    for child in (_markers.children(saved) or {}).values():
-        yield from _sharded_subclasses(child)
+def _is_sharded_subclass(saved: Any) -> bool:
+    return _encoded.kind_of(saved) is _encoded.ShardedSubclass
 
 
 def _common(one: Shard, other: Shard) -> Shard:

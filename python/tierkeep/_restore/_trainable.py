@@ -97,10 +97,9 @@ class Repeats:
         """The changes that the saved optimizers show by their additional groups."""
         groups = {}
         for keys, live in optimizers.items():
-            saved = tree
-            for key in keys:
-                saved = (_markers.children(saved) or {}).get(key)
-            if isinstance(saved := getattr(saved, "tree", None), _markers.Mapping):
+            if isinstance(
+                saved := getattr(_markers.below(tree, keys), "tree", None), _markers.Mapping
+            ):
                 first = len(_optimizers.unnamed(live).param_groups)
                 added = _optimizers.names_by_group(saved)[first:]
                 groups[place(keys)] = [[f"model/{name}" for name in names] for names in added]

@@ -7,6 +7,7 @@ Each marker has a docstring, because `dataclass` otherwise computes one, which s
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -164,6 +165,23 @@ def children(saved: Any) -> dict[Any, Any] | None:
         return saved.fields
     items = saved.items if isinstance(saved, Deque) else saved
     return dict(enumerate(items)) if isinstance(items, list | tuple) else None
+
+
+def below(tree: Any, keys: Iterable[Any]) -> Any:
+    """The saved value at a path through any containers; None if there is none."""
+    for key in keys:
+        tree = (children(tree) or {}).get(key)
+    return tree
+
+
+def find(tree: Any, test: Callable[[Any], bool]) -> Iterator[Any]:
+    """The values in a saved tree that pass `test`."""
+    pending = [tree]
+    while pending:
+        if test(saved := pending.pop()):
+            yield saved
+        else:
+            pending += [saved.tree] if type(saved) is Object else (children(saved) or {}).values()
 
 
 def at(tree: Any, *keys: str) -> Any:

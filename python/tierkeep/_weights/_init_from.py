@@ -389,10 +389,7 @@ def _inner(module: Any) -> Any:
 
 def _saved_at(source: Source, keys: Keys) -> Any:
     """What a run has saved at this path, or None."""
-    tree = source.tree if isinstance(source, Found | Shards) else None
-    for key in keys:
-        tree = (_markers.children(tree) or {}).get(key)
-    return tree
+    return _markers.below(source.tree, keys) if isinstance(source, Found | Shards) else None
 
 
 def _paths(source: Source, rename: _rename.Rename | None) -> dict[str, str]:
