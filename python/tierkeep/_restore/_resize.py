@@ -25,7 +25,7 @@ from tierkeep._state import _encoded, _gaps, _markers, _script, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._rng import Rng
 from tierkeep._state.torch import _data_position, _optimizers, _rates, _tensors, _wrappers
-from tierkeep._state.torch._trained import Trained
+from tierkeep._state.torch._trained import model_of
 from tierkeep._tierkeep import Found, differing_tensors, split_path
 from tierkeep.errors import TierkeepError
 
@@ -212,8 +212,7 @@ class _Roles:
         self._of_trainer = {("trainer", "state"), ("trainer", "sums")} if is_trainer else set()
         torch = _types.torch_if_imported()
         for keys, live in self._objects.items() if torch else ():
-            module = live.model if isinstance(live, Trained) else live
-            if isinstance(module, torch.nn.Module):
+            if _types.is_module(module := model_of(live)):
                 names = dict(module.named_parameters())
                 self._params[keys] = {*names, *_wrappers.plain(names)}
             elif isinstance(_optimizers.unnamed(live), torch.optim.Optimizer):

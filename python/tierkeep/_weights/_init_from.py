@@ -29,7 +29,7 @@ from tierkeep._state._script import split_record
 from tierkeep._state._tree import is_tensor
 from tierkeep._state.models._kinds import note_source
 from tierkeep._state.torch import _modules, _tensors
-from tierkeep._state.torch._trained import Trained
+from tierkeep._state.torch._trained import Trained, model_of
 from tierkeep._tierkeep import Found, Reader, join_path
 from tierkeep._weights import _libraries, _live, _matching, _sources
 from tierkeep._weights._files import Weights, entry_of
@@ -142,21 +142,21 @@ class _Filling:
         request, copies, source = self._request, self.copies, self._source
         paths = _paths(source, request.rename)
         groups, modules = _matching.grouped(paths), _live.modules(self._state)
-        modules = {keys: one for keys, one in modules.items() if _inner(one).state_dict()}
+        modules = {keys: one for keys, one in modules.items() if model_of(one).state_dict()}
         wanted = list(filter(self._has_wanted, modules)) if isinstance(source, Weights) else []
         if len(wanted) > 1 and list(groups) == [""]:  # A bare state dict is for the one it fits.
             wanted = [
-                at for at in wanted if _inner(modules[at]).state_dict().keys() == {*groups[""]}
+                at for at in wanted if model_of(modules[at]).state_dict().keys() == {*groups[""]}
             ]
         # With `include`, another run fills all that matches, also optimizers and values.
         is_restore = request.include is not None and isinstance(source, Found)
         for keys, live in modules.items():
             path = join_path(keys) if keys else ""
-            found = _matching.for_module(self._view, groups, _inner(live), path, wanted == [keys])
+            found = _matching.for_module(self._view, groups, model_of(live), path, wanted == [keys])
             if isinstance(live, Trained):
                 self._check_base(keys, live, found)
             if not is_restore:
-                self._plan_module(keys, _inner(live), found)
+                self._plan_module(keys, model_of(live), found)
         if is_restore:
             tree = _rename.renamed(split_record(_saved_at(source, ()))[0], request.rename)
             make = self._context.match(tree, self._state, (), False)
@@ -381,10 +381,6 @@ class _Filling:
         if self._unused:
             unused = _some(self._unused)
             logger.warning("init_from: the model does not use %s of %s", unused, self._where)
-
-
-def _inner(module: Any) -> Any:
-    return module.model if isinstance(module, Trained) else module
 
 
 def _saved_at(source: Source, keys: Keys) -> Any:

@@ -147,8 +147,7 @@ def identity(live: Any, keys: Keys) -> Hashable:
 
 
 def is_module(live: Any) -> bool:
-    torch = _types.torch_if_imported()
-    return torch is not None and isinstance(live, torch.nn.Module | Trained)
+    return isinstance(live, Trained) or _types.is_module(live)
 
 
 def library(live: Any) -> str:

@@ -30,7 +30,7 @@ from tierkeep._state._types import MISSING
 from tierkeep._state.torch import _data_position, _modules, _optimizers, _wrappers
 from tierkeep._state.torch._named_optimizer import NamedOptimizer
 from tierkeep._state.torch._optimizers import unnamed
-from tierkeep._state.torch._trained import Base, Trained
+from tierkeep._state.torch._trained import Base, Trained, model_of
 from tierkeep._tierkeep import Reader, join_path
 from tierkeep._weights import _formats, _live, _matching, _sources, _trees
 from tierkeep._weights._files import Weights
@@ -392,7 +392,7 @@ class _Arranged:
         return _container(value, {k: self._stored(v, (*keys, k)) for k, v in _rows(value).items()})
 
     def _module(self, saved: dict[Any, Any], live: Any, keys: Keys) -> Any:
-        module = live.model if isinstance(live, Trained) else live
+        module = model_of(live)
         now, prefix = _modules.module_state(module), f"{join_path(keys)}/" if keys else ""
         if (how := self._options.rename) is not None:
             saved = {
@@ -459,7 +459,7 @@ class _Arranged:
     def _names(self, params: list[Any], saved: Mapping[str, Any], keys: Keys) -> list[str]:
         """The names that `get_state_dict` has given to these parameters."""
         for live in _live.modules(self._state).values():
-            named = dict((live.model if isinstance(live, Trained) else live).named_parameters())
+            named = dict(model_of(live).named_parameters())
             renames = _wrappers.renames(named, saved)
             names = {id(param): renames.get(name, name) for name, param in named.items()}
             found = [names.get(id(param), "") for param in params]

@@ -30,7 +30,7 @@ from tierkeep._state.models._kinds import (
     models_in,
     source_of,
 )
-from tierkeep._state.torch._trained import Trained
+from tierkeep._state.torch._trained import Trained, model_of
 from tierkeep._tierkeep import join_path
 
 logger = logging.getLogger("tierkeep")
@@ -51,8 +51,7 @@ class Models:
             return
         before, self._found = self._found, {}
         for keys, live in _tree.leaves(state, tensors=False):
-            module = live.model if isinstance(live, Trained) else live
-            if not isinstance(module, _types.torch_if_imported().nn.Module):
+            if not _types.is_module(module := model_of(live)):
                 continue
             for inner, model in models_in(module):
                 known = before.get((keys, inner))
@@ -162,8 +161,7 @@ class _Model:
         from tierkeep._state.models import _libraries  # It imports torch.
 
         base, holder = base_of(model), self.holder()
-        outer = holder.model if isinstance(holder, Trained) else holder
-        around = _libraries.sentence_files(outer, model) if self._inner else {}
+        around = _libraries.sentence_files(model_of(holder), model) if self._inner else {}
         adapters = {n: _libraries.adapter_files(model, n) | around for n in adapters_of(model)}
         self.record.update(files=_libraries.model_files(base) | around, adapters=adapters)
         layer = next((part for part in model.modules() if "merged_adapters" in vars(part)), None)

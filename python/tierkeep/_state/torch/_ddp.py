@@ -10,7 +10,7 @@ from typing import Any
 
 from tierkeep._cluster.ranks.store import distributed
 from tierkeep._state import _tree, _types
-from tierkeep._state.torch._trained import Trained
+from tierkeep._state.torch._trained import model_of
 
 _models: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
@@ -26,7 +26,7 @@ def is_in(state: Any) -> bool:
     if distributed() is None:
         return False
     for _, live in _tree.leaves(state, tensors=False):
-        model = live.model if isinstance(live, Trained) else live
+        model = model_of(live)
         if id(model) in _models or _spans_all_ranks(model):
             return True
     return False

@@ -23,7 +23,7 @@ from tierkeep._state import _sharded, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._state.torch import _data_position, _fsdp1, _masks, _optimizers, _tensors, _wrappers
 from tierkeep._state.torch._taken_apart import with_children
-from tierkeep._state.torch._trained import Trained
+from tierkeep._state.torch._trained import Trained, model_of
 
 #: The parameters that the optimizer trains and the state lacks, such as master weights.
 PARAMS = "tierkeep_params"
@@ -44,7 +44,7 @@ def objects(state: Any) -> tuple[dict[Keys, Any], dict[Keys, Any]]:
     modules, optimizers = {}, {}
     for keys, live in _tree.leaves(state, tensors=False) if torch else ():
         if isinstance(live, Trained | torch.nn.Module):
-            modules[keys] = live.model if isinstance(live, Trained) else live
+            modules[keys] = model_of(live)
         elif _tree.is_object(live) and groups_of(_optimizers.unnamed(live)):
             optimizers[keys] = live
     return modules, optimizers
@@ -182,13 +182,9 @@ class Reach:
         self._outlines = {keys: self._outline(keys, live) for keys, live in optimizers.items()}
 
     def _holds(self, state: Any) -> bool:
-        def module_at(keys: Keys) -> Any:
-            live = _tree.at(state, keys)
-            return live.model if isinstance(live, Trained) else live
-
         return (
             len(_tree.children(state) or ()) == self._size
-            and all(module_at(keys) is module() for keys, module in self._modules.items())
+            and all(model_of(_tree.at(state, k)) is ref() for k, ref in self._modules.items())
             and all(self._outline(k, _tree.at(state, k)) == v for k, v in self._outlines.items())
         )
 
@@ -332,8 +328,7 @@ class _Contents:
                 continue
             self._values[id(live)] = live
             yield live
-            module = live.model if isinstance(live, Trained) else live
-            if isinstance(module, sys.modules["torch"].nn.Module):
+            if _types.is_module(module := model_of(live)):
                 yield from self._walk([*module.parameters(), *module.buffers()])
             elif _may_hold_weights(live):
                 with contextlib.suppress(Exception):  # The save reports it.

@@ -216,6 +216,11 @@ class Base:
         return self._identify_like(self.identity, _used(tensors)) != self.identity
 
 
+def model_of(live: Any) -> Any:
+    """The module inside a `Trained`; any other value itself."""
+    return live.model if isinstance(live, Trained) else live
+
+
 def split(name: str, model: Any) -> dict[str, Any]:
     """The entries of a state for what is trained of `model`, and for its base."""
     trained = Trained(model)
