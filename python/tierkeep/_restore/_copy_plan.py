@@ -28,7 +28,7 @@ def facts_of(live: Any, keys: Keys) -> dict[str, Any]:
     are those of the whole tensor, and `sharded` has the boxes of this rank.
     """
     if _jax.is_array(live):
-        return {"dtype": _jax.dtype_name(live), "shape": tuple(live.shape), "device": "cpu"}
+        return {"dtype": _types.dtype_name(live), "shape": tuple(live.shape), "device": "cpu"}
     try:
         if (sharded := _sharded.look(live)) is None:
             return describe(_subclasses.unwrapped(live))
@@ -36,13 +36,13 @@ def facts_of(live: Any, keys: Keys) -> dict[str, Any]:
             describe(box.local)  # Raises if it has no memory. torch's `copy_` would crash.
     except InvalidError as error:
         raise InvalidError(f"cannot restore {place(keys)}: {error}") from None
-    dtype = _tensors.dtype_name(live)
+    dtype = _types.dtype_name(live)
     return {"dtype": dtype, "shape": sharded.shape, "device": "cpu", "sharded": sharded}
 
 
 logger = logging.getLogger("tierkeep")
 
-_FLOATS = {"F64", "F32", "F16", "BF16"}
+
 # Tensors that need a cast are read in batches of about this many bytes, because each needs a buffer
 # beside the live tensor.
 _CAST_BYTES = 1 << 28
@@ -302,11 +302,11 @@ class CopyPlan:
         elif now == dtype:
             self.fitting.append(keys)
             return facts
-        elif {dtype, now} <= _FLOATS and self.may_cast:
+        elif {dtype, now} <= _types.FLOATS and self.may_cast:
             self.fitting.append(keys)
             self.cast[place(keys)] = (dtype, now)
             return {**facts, "cast_from": dtype}
-        elif {dtype, now} <= _FLOATS and not _jax.is_array(live):
+        elif {dtype, now} <= _types.FLOATS and not _jax.is_array(live):
             hint = _advice.offer("{} converts floats to the state's dtypes", "cast=True")
         what = f"saved as {dtype} {list(shape)}, in the state {now} {list(facts['shape'])}"
         self._differences.add(keys, what, hint)

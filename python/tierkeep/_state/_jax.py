@@ -358,13 +358,6 @@ def _weak(strong: Any) -> Any:
     return convert(strong, strong.dtype, weak_type=True)
 
 
-def dtype_name(live: Any) -> str:
-    """The name of the array's dtype in safetensors."""
-    tables = (_types.NUMPY_DTYPES, _types.ML_DTYPES)
-    name = str(live.dtype)
-    return next((known for table in tables for known, of in table.items() if of == name), name)
-
-
 # -- trees -----------------------------------------------------------------------------------
 
 

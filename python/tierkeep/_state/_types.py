@@ -26,6 +26,11 @@ from tierkeep.errors import InvalidError, UnavailableError
 TORCH_DTYPES: dict[str, str] = torch_dtypes()
 NUMPY_DTYPES: dict[str, str] = numpy_dtypes()
 ML_DTYPES: dict[str, str] = ml_dtypes()
+#: The dtypes between which a restore may cast.
+FLOATS = frozenset({"F64", "F32", "F16", "BF16"})
+_DTYPE_NAMES = {
+    of: name for it in (TORCH_DTYPES, NUMPY_DTYPES, ML_DTYPES) for name, of in it.items()
+}
 
 
 class Missing(enum.Enum):
@@ -71,6 +76,12 @@ def plain_tensor_types() -> tuple[type, ...]:
     """torch's `Tensor` and `Parameter`. Their subclasses may be sharded, lazy or quantized."""
     torch = torch_if_imported()
     return () if torch is None else (torch.Tensor, torch.nn.Parameter)
+
+
+def dtype_name(tensor: Any) -> str:
+    """The name in safetensors of the dtype of a tensor or an array."""
+    name = str(tensor.dtype).removeprefix("torch.")
+    return _DTYPE_NAMES.get(name, name)
 
 
 def library(name: str) -> Any:

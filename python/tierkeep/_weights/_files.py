@@ -11,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Protocol
 
 from tierkeep._restore._builder import Key, Part, empty
-from tierkeep._state import _jax
-from tierkeep._state.torch._tensors import copy, dtype_name, like
+from tierkeep._state import _types
+from tierkeep._state.torch._tensors import copy, like
 from tierkeep._tierkeep import describe
 from tierkeep.errors import CheckpointNotFoundError, CorruptError
 
@@ -166,8 +166,7 @@ class _Safetensors:
 
 def entry_of(tensor: Any) -> Entry:
     """The dtype and the shape of a tensor or an array."""
-    dtype = dtype_name(tensor) if hasattr(tensor, "detach") else _jax.dtype_name(tensor)
-    return dtype, tuple(tensor.shape)
+    return _types.dtype_name(tensor), tuple(tensor.shape)
 
 
 def copy_box(target: Any, full: Any, key: Key) -> None:

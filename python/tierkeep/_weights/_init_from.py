@@ -23,7 +23,7 @@ from tierkeep._restore._context import Job
 from tierkeep._restore._modules import ModulePlan
 from tierkeep._restore._plan import Plan, RestoreOptions
 from tierkeep._restore._request import Request
-from tierkeep._state import _jax, _markers, _nnx, _tree
+from tierkeep._state import _jax, _markers, _nnx, _tree, _types
 from tierkeep._state._paths import Exclude, Include, Keys
 from tierkeep._state._script import split_record
 from tierkeep._state._tree import is_tensor
@@ -40,8 +40,6 @@ from tierkeep._weights._view import View
 from tierkeep.errors import MismatchError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
-
-_FLOATS = {"F64", "F32", "F16", "BF16"}
 
 
 @dataclasses.dataclass(slots=True)
@@ -260,7 +258,7 @@ class _Filling:
         """The tensor `name` of the source, cast for the weight at `keys` if that is allowed."""
         live, saved = self._weights[keys], self._view.tensors[name][0]
         now = saved if _tensors.is_lazy(live) else entry_of(live)[0]
-        if now != saved and {now, saved} <= _FLOATS and (casts or self.copies.may_cast):
+        if now != saved and {now, saved} <= _types.FLOATS and (casts or self.copies.may_cast):
             name, self.copies.cast[join_path(keys)] = self._view.cast(name, now), (saved, now)
         return _markers.Tensor(name, _live.library(live), False)
 

@@ -16,6 +16,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from tierkeep._state import _types
 from tierkeep._state.models._compat import is_version_4, renamed_by_version_4, was_loaded
 from tierkeep._weights._view import View
 from tierkeep.errors import MismatchError
@@ -130,7 +131,7 @@ def _transformers(
     for target, rows in groups.items():
         inputs = [names[key] for key, _ in rows]
         # The library casts before it converts. Quantized weights stay as they are, and are refused.
-        is_float = all(view.tensors[one][0] in ("F64", "F32", "F16", "BF16") for one in inputs)
+        is_float = all(view.tensors[one][0] in _types.FLOATS for one in inputs)
         dtype = live[target].dtype if is_float and live[target].is_floating_point() else None
         compute = functools.partial(convert, target, view.tensor, dtype)
         try:

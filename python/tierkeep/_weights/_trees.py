@@ -17,7 +17,6 @@ from tierkeep._restore._builder import Key, Part
 from tierkeep._state import _jax, _markers, _pickles, _types
 from tierkeep._state._paths import Keys
 from tierkeep._state._tree import is_tensor
-from tierkeep._state.torch import _tensors
 from tierkeep._tierkeep import join_path
 from tierkeep._weights import _formats
 from tierkeep._weights._files import Entry, Weights, copy_box, entry_of, name_of
@@ -198,7 +197,7 @@ class _Dcp:
         for fqn, described in metadata.state_dict_metadata.items():
             if isinstance(described, dcp.TensorStorageMetadata):
                 name = join_path(paths[fqn])
-                self.tensors[name] = _tensors.dtype_name(described.properties), (*described.size,)
+                self.tensors[name] = _types.dtype_name(described.properties), (*described.size,)
                 self._described[name] = fqn, described
                 self._flat[fqn] = _markers.Tensor(name, "torch", False)
         values = {fqn: None for fqn, value in self._flat.items() if value is None}

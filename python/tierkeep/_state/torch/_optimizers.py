@@ -8,9 +8,9 @@ from typing import Any
 
 from tierkeep._state import _markers, _tree, _types
 from tierkeep._state._markers import here
+from tierkeep._state._types import dtype_name
 from tierkeep._state.torch._modules import hooks_of
 from tierkeep._state.torch._stateful import load
-from tierkeep._state.torch._tensors import dtype_name
 from tierkeep.errors import InvalidError
 
 # A larger container holds data, and is not searched for optimizers.

@@ -162,12 +162,6 @@ def empty_like_param(param: Any, dtype: str, shape: tuple[int, ...]) -> Any:
     return torch.empty(shape, dtype=of, device=param.device)
 
 
-def dtype_name(tensor: Any) -> str:
-    """The name of the tensor's dtype in safetensors."""
-    name = str(tensor.dtype).removeprefix("torch.")
-    return next((known for known, of in _types.TORCH_DTYPES.items() if of == name), name)
-
-
 def to_bytes(tensor: Any) -> bytes:
     """The bytes of a contiguous tensor or array on the CPU."""
     if _types.is_torch_tensor(tensor):
