@@ -31,15 +31,16 @@ class Include:
         self.unused = set(self.patterns or ())
 
     def __call__(self, keys: Keys) -> bool:
-        if self.patterns is None:
-            return True
-        if not keys:
-            return self._match("*")
-        return self._match(join_path(keys))
+        if not self.patterns:
+            return self.patterns is None
+        path = join_path(keys) if keys else "*"
+        hits = [pattern for pattern in self.patterns if path_matches(pattern, path)]
+        self.unused.difference_update(hits)
+        return bool(hits)
 
     def covers(self, keys: Keys) -> bool:
         """Whether a pattern matches this path or one of its parents."""
-        return any(self(keys[:depth]) for depth in range(len(keys) + 1))
+        return self.patterns != [] and any(self(keys[:depth]) for depth in range(len(keys) + 1))
 
     def alias(self, name: str, key: str) -> None:
         """Makes the patterns that begin with the key `name` begin with `key` instead."""
@@ -47,12 +48,6 @@ class Include:
             if self.patterns and pattern.partition("/")[0] == name:
                 self.patterns[index] = key + pattern.removeprefix(name)
                 self.unused = self.unused - {pattern} | {self.patterns[index]}
-
-    def _match(self, path: str) -> bool:
-        assert self.patterns is not None
-        hits = [p for p in self.patterns if path_matches(p, path)]
-        self.unused.difference_update(hits)
-        return bool(hits)
 
     def check(self) -> None:
         if self.unused:
@@ -62,43 +57,33 @@ class Include:
             )
 
 
-class Exclude:
+class Exclude(Include):
     """Glob patterns like those of `Include`: a value at a path that matches keeps its live value.
     `name` is the argument that error messages name, because `grow` uses this class too.
     """
 
     def __init__(self, patterns: Iterable[str] | None = None, name: str = "exclude") -> None:
-        self._matching, self._name = Include(patterns or ()), name
+        super().__init__(patterns or ())
+        self._name = name
 
     def __bool__(self) -> bool:
-        return bool(self._matching.patterns)
-
-    def __call__(self, keys: Keys) -> bool:
-        return bool(self._matching.patterns) and self._matching(keys)
-
-    def covers(self, keys: Keys) -> bool:
-        """Whether a pattern matches this path or one of its parents."""
-        return bool(self) and self._matching.covers(keys)
+        return bool(self.patterns)
 
     def may_match_below(self, keys: Keys) -> bool:
         """False if no pattern can match a path below this one."""
-        if not self._matching.patterns:
+        if not self.patterns:
             return False
         path = f"{join_path(keys)}/" if keys else ""
-        starts = (re.split(r"[*?[]", pattern)[0] for pattern in self._matching.patterns)
+        starts = (re.split(r"[*?[]", pattern)[0] for pattern in self.patterns)
         return any(path.startswith(start) or start.startswith(path) for start in starts)
 
     def add(self, patterns: Iterable[str]) -> None:
         """Adds patterns that need not match anything."""
-        self._matching.patterns = [*(self._matching.patterns or ()), *patterns]
-
-    def alias(self, name: str, key: str) -> None:
-        """As `Include.alias`."""
-        self._matching.alias(name, key)
+        self.patterns = [*(self.patterns or ()), *patterns]
 
     def check(self) -> None:
         """Raises an error if a pattern has matched nothing."""
-        if self._matching.unused:
-            unused = ", ".join(sorted(self._matching.unused))
+        if self.unused:
+            unused = ", ".join(sorted(self.unused))
             where = "in the state or the checkpoint"
             raise InvalidError(f"{self._name}: nothing {where} matches {unused}")
