@@ -5,11 +5,11 @@ An object that loads after the weights may still refuse its state. The backup un
 
 from __future__ import annotations
 
-import collections
 import functools
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from tierkeep._state import _tree
 from tierkeep._state.torch import _tensors
 
 
@@ -28,11 +28,17 @@ class Backup:
         """Registers a function that undoes another kind of change."""
         self._undo.append(undo)
 
+    def assign(self, live: Any, name: str, value: Any) -> None:
+        """Sets an attribute, also of a frozen dataclass, and registers how to undo that."""
+        if hasattr(live, name):
+            self.add_undo(functools.partial(object.__setattr__, live, name, getattr(live, name)))
+        object.__setattr__(live, name, value)
+
     def take(self, tensors: Iterable[Any]) -> None:
         """Copies `tensors` to host memory, and makes shallow copies of the containers."""
         for live in self._containers:
             old = dict(live) if isinstance(live, dict) else list(live)
-            self.add_undo(functools.partial(_refill, live, old))
+            self.add_undo(functools.partial(_tree.refill, live, old))
         for live in tensors:
             copy = _tensors.like(live)
             _tensors.copy(copy, live)
@@ -46,11 +52,3 @@ class Backup:
     def clear(self) -> None:
         """Frees the copies."""
         self._containers, self._undo = [], []
-
-
-def _refill(live: Any, old: Any) -> None:
-    live.clear()
-    if isinstance(live, list | collections.deque):
-        live.extend(old)
-    else:
-        live.update(old)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import collections
 import copy
 import functools
+import operator
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -208,12 +209,7 @@ class Containers:
         elif type(value) is set and type(live) is set:
             self._context.loads.backup.add_container(live)
 
-            def update() -> Any:
-                live.clear()
-                live.update(value)
-                return live
-
-            return update
+            return lambda: _tree.refill(live, value)
         return lambda: value
 
     # -- names that only one side has --------------------------------------------------------
@@ -359,18 +355,10 @@ class Containers:
             if isinstance(saved, _markers.Deque):
                 if type(live) is not collections.deque or live.maxlen != saved.maxlen:
                     return collections.deque(new, saved.maxlen)
-                live.clear()
-                live.extend(new)
-                return live
+                return _tree.refill(live, new)
             if type(saved) is tuple:
-                same = type(live) is tuple and len(live) == len(new)
-                if same and all(a is b for a, b in zip(live, new, strict=True)):
-                    return live
-                return tuple(new)
-            if type(live) is not list:
-                return new
-            live[:] = new
-            return live
+                return live if type(live) is tuple and _are_identical(live, new) else tuple(new)
+            return _tree.refill(live, new) if type(live) is list else new
 
         return make
 
@@ -410,20 +398,14 @@ class Containers:
             if not included and live is MISSING and all(value is MISSING for value in values):
                 return MISSING
             new = [None if value is MISSING else value for value in values]
+            if is_live and _are_identical([getattr(live, name, MISSING) for name in names], new):
+                return live
             if isinstance(saved, _markers.NamedTuple):
-                if is_live and all(a is b for a, b in zip(live, new, strict=True)):
-                    return live
                 return _types.make_named_tuple(saved, new, live)
             if not is_live or live.__dataclass_params__.frozen:
-                old = [getattr(live, name, MISSING) for name in names] if is_live else []
-                if is_live and all(a is b for a, b in zip(old, new, strict=True)):
-                    return live
                 return _types.make_dataclass(saved, new, live)
             for name, value in zip(names, new, strict=True):
-                if hasattr(live, name):
-                    undo = functools.partial(object.__setattr__, live, name, getattr(live, name))
-                    self._context.loads.backup.add_undo(undo)
-                object.__setattr__(live, name, value)
+                self._context.loads.backup.assign(live, name, value)
             return live
 
         return make
@@ -444,9 +426,7 @@ class Containers:
             new = match()
             changed = {key: new[key] for key, old in rows if new.get(key, old) is not old}
             for key in changed.keys() & copies.keys():
-                undo = functools.partial(object.__setattr__, live, key, getattr(live, key))
-                self._context.loads.backup.add_undo(undo)
-                object.__setattr__(live, key, copies[key])
+                self._context.loads.backup.assign(live, key, copies[key])
             if not _nnx.is_mutable(live):
                 return _jax.rebuilt(live, [changed.get(key, old) for key, old in rows])
             if changed and _nnx.is_variable(live):
@@ -477,6 +457,10 @@ def _with_new_containers(live: Any) -> Any:
     if not any(new is not live[key] or _jax.is_array(new) for key, new in rows.items()):
         return live
     return rows if type(live) is dict else type(live)(rows.values())
+
+
+def _are_identical(old: Sequence[Any], new: Sequence[Any]) -> bool:
+    return len(old) == len(new) and all(map(operator.is_, old, new))
 
 
 def _may_hold(saved: Any) -> bool:

@@ -178,3 +178,10 @@ def at(state: Any, keys: Keys) -> Any:
         is_dict = type(state) is dict  # A shortcut, because each save calls this.
         state = state.get(key) if is_dict else child(children(state) or (), key)
     return None if state is _types.MISSING else state
+
+
+def refill(live: Any, contents: Any) -> Any:
+    """Gives a dict, list, deque or set these contents in place, and returns it."""
+    live.clear()
+    (live.extend if isinstance(live, list | collections.deque) else live.update)(contents)
+    return live

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Collection, Iterable
 from typing import Any
 
+from tierkeep._state import _tree
 from tierkeep._state.torch import _wrappers
 
 ORIGINAL, _MASK = "_orig", "_mask"
@@ -65,12 +66,7 @@ def _note_tables(layer: Any, undo: contextlib.ExitStack) -> None:
     members = vars(layer)
     tables = (members[key] for key in ("_parameters", "_buffers", "_forward_pre_hooks"))
     for table in (members, *tables):
-        undo.callback(_put_back, table, dict(table))
-
-
-def _put_back(table: dict[Any, Any], entries: dict[Any, Any]) -> None:
-    table.clear()
-    table.update(entries)
+        undo.callback(_tree.refill, table, dict(table))
 
 
 def like(saved: list[str], live: Collection[Any]) -> list[str]:
