@@ -30,7 +30,7 @@ _BYTES_MIN = 4096
 _ITEMS_MAX = 4096
 
 
-class _Object:
+class StandIn:
     """Stands for an object whose `state_dict` has been called."""
 
     state: Any
@@ -45,12 +45,18 @@ class _Object:
 @functools.cache
 def _module_class() -> Any:
     """The same for a module, whose parameters a save stores as plain tensors."""
-    return type("_Module", (_Object, sys.modules["torch"].nn.Module), {})
+    return type("_Module", (StandIn, sys.modules["torch"].nn.Module), {})
 
 
-def stand_in(state: Any, *, is_module: bool) -> Any:
-    """An object that a save stores like one whose `state_dict` returns `state`."""
-    copy = _module_class()() if is_module else _Object()
+def stand_in(live: Any, keys: Keys) -> Any:
+    """An object that a save stores like `live`. Its attribute `state` has the `state_dict()`."""
+    is_module = _types.is_module(live)
+    try:
+        state = _modules.module_state(live) if is_module else live.state_dict()
+    except Exception as error:
+        add_note(error, f"(while saving {place(keys)})")
+        raise
+    copy = _module_class()() if is_module else StandIn()
     vars(copy)["state"] = state
     return copy
 
@@ -108,7 +114,7 @@ class Expanded:
                 uses.entries.append((parent, key))
                 uses.may_mark &= in_module or self._has_no_attributes(live)
             return
-        is_pickled = f"{kind.__module__}:{kind.__qualname__}" in self._allow_pickle
+        is_pickled = _types.name_of(kind) in self._allow_pickle
         is_data = kind in _tree.SEQUENCES and len(live) > _ITEMS_MAX
         if is_pickled or is_data or key == _markers.PER_RANK:
             return
@@ -131,16 +137,10 @@ class Expanded:
         return copy
 
     def _object(self, live: Any, keys: Keys, depth: int) -> Any:
-        is_module = isinstance(live, self._torch.nn.Module)
-        try:
-            state = _modules.module_state(live) if is_module else live.state_dict()
-        except Exception as error:
-            add_note(error, f"(while saving {place(keys)})")
-            raise
-        copy = stand_in(state, is_module=is_module)
+        copy = stand_in(live, keys)
         is_per_rank = isinstance(live, Rng) or _data_position.is_loader(live)
         if not is_per_rank:
-            self._expand(vars(copy), "state", keys, depth + 1, in_module=is_module)
+            self._expand(vars(copy), "state", keys, depth + 1, in_module=_types.is_module(live))
         return copy
 
     def _leave(self, live: Any, keys: Keys) -> None:

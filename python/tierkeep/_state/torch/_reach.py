@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 from tierkeep._state import _sharded, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._state.torch import _data_position, _fsdp1, _masks, _optimizers, _tensors, _wrappers
+from tierkeep._state.torch._expanded import StandIn
 from tierkeep._state.torch._taken_apart import with_children
 from tierkeep._state.torch._trained import Trained, model_of
 
@@ -229,7 +230,7 @@ def _with_value(state: Any, keys: Keys, value: Any) -> Any:
     return with_children(state, {keys[0]: below})
 
 
-class _Complete:
+class _Complete(StandIn):
     """Stands for an optimizer in a save. `in_state` is None if the state has all that it trains."""
 
     def __init__(self, live: Any, in_state: set[int] | None, pruned: dict[str, Param]) -> None:
@@ -264,9 +265,6 @@ class _Complete:
             tree = tree.copy()
             tree.update(added)
         return tree
-
-    def load_state_dict(self, state: Any) -> None:
-        raise TypeError("this copy of a state can only be saved")
 
     def _has_state_of(self, inner: Any, contents: _Contents) -> bool:
         """Whether the outer optimizer shares or saves the groups and the moments of `inner`."""

@@ -9,14 +9,12 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-import sys
 from collections.abc import Callable, Collection
 from typing import Any, TypeVar
 
-from tierkeep._base._notes import add_note
 from tierkeep._state import _encoded, _sharded, _subclasses, _tree, _types
 from tierkeep._state._paths import Keys, place
-from tierkeep._state.torch import _expanded, _modules
+from tierkeep._state.torch import _expanded
 from tierkeep._tierkeep import describe, join_path
 from tierkeep.errors import InvalidError
 
@@ -63,7 +61,9 @@ class _Copy:
         if hasattr(type(live), "__create_chunk_list__"):
             return _encode(live, keys)
         if _tree.is_object(live) and not _tree.is_tensor(live):
-            return self._object(live, keys)
+            stand_in = _expanded.stand_in(live, keys)
+            vars(stand_in)["state"] = self.of(stand_in.state, keys)
+            return stand_in
         below = _tree.children(live)
         if not below or _tree.are_scalars(below.values() if isinstance(below, dict) else below):
             return live
@@ -73,15 +73,6 @@ class _Copy:
             if new is not value:
                 changed[key] = new
         return with_children(live, changed) if changed else live
-
-    def _object(self, live: Any, keys: Keys) -> Any:
-        is_module = isinstance(live, sys.modules["torch"].nn.Module)
-        try:
-            state = _modules.module_state(live) if is_module else live.state_dict()
-        except Exception as error:
-            add_note(error, f"(while saving {place(keys)})")
-            raise
-        return _expanded.stand_in(self.of(state, keys), is_module=is_module)
 
 
 def with_children(live: Any, changed: dict[Any, Any]) -> Any:
