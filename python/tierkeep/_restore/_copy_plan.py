@@ -16,7 +16,7 @@ from tierkeep._restore import _upload
 from tierkeep._restore._builder import Builder, Key, Make, Part, empty, key_of
 from tierkeep._restore._differences import Differences
 from tierkeep._restore._loads import Loads
-from tierkeep._state import _jax, _markers, _sharded, _subclasses, _types
+from tierkeep._state import _encoded, _jax, _markers, _sharded, _subclasses, _types
 from tierkeep._state._paths import Exclude, Keys, place
 from tierkeep._state.torch import _tensors
 from tierkeep._tierkeep import Found, are_disjoint, describe, plain_span
@@ -378,7 +378,7 @@ class CopyPlan:
         for live, keys, key in self.expanded:
             saved = self.targets[key]
             one = _tensors.one_of_each(saved, live).expand(saved.shape).contiguous()
-            if _tensors.to_bytes(one) != _tensors.to_bytes(saved):
+            if _encoded.bytes_of(one) != _encoded.bytes_of(saved):
                 what = (
                     f"{place(keys)}: in the state its elements share memory (expand), and the "
                     "saved ones have different values; give it memory of its own with .clone()"

@@ -389,9 +389,7 @@ def _contents(value: Any) -> Any:
     if type(value) in _tree.SCALARS:
         return value if value == value else "nan"
     if _tensors.is_dense(value) and not value.is_meta:
-        flat = value.detach().cpu().contiguous().reshape(-1)
-        data = flat.view(_types.library("torch").uint8)
-        return value.dtype, value.shape, data.numpy().tobytes()
+        return value.dtype, value.shape, _encoded.bytes_of(value.resolve_conj())
     if _types.name_of(type(value)) == "numpy:ndarray" and not value.dtype.hasobject:
         return value.dtype, value.shape, value.tobytes()
     if _tree.is_object(value):

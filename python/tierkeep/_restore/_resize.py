@@ -24,7 +24,7 @@ from tierkeep._restore._differences import some
 from tierkeep._state import _encoded, _gaps, _markers, _script, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._rng import Rng
-from tierkeep._state.torch import _data_position, _optimizers, _rates, _tensors, _wrappers
+from tierkeep._state.torch import _data_position, _optimizers, _rates, _wrappers
 from tierkeep._state.torch._trained import model_of
 from tierkeep._tierkeep import Found, differing_tensors, split_path
 from tierkeep.errors import TierkeepError
@@ -67,9 +67,9 @@ def check_borrowed(context: Context) -> None:
             builder.found.read([list(memory.items())])
         for keys, of_ranks in batch.items():
             (first, key), *others = of_ranks.items()
-            ours = _tensors.to_bytes(memory[key])
+            ours = _encoded.bytes_of(memory[key])
             for rank, other in others:
-                if _tensors.to_bytes(memory[other]) != ours:
+                if _encoded.bytes_of(memory[other]) != ours:
                     refuse(keys, first, rank)
                     break
         memory.clear()

@@ -179,7 +179,9 @@ def is_plain_array(value: Any) -> bool:
 
 
 def bytes_of(tensor: Any) -> bytes:
-    """The content of a dense tensor. This needs no numpy."""
+    """The content of an array, or of a dense tensor. The latter needs no numpy."""
+    if not _types.is_torch_tensor(tensor):
+        return bytes(tensor.tobytes())
     dense = tensor.detach().cpu().contiguous()
     return bytes((ctypes.c_char * dense.nbytes).from_address(dense.data_ptr()))
 

@@ -8,9 +8,9 @@ from typing import Any
 from tierkeep._base import _advice
 from tierkeep._restore import _rename
 from tierkeep._restore._builder import Key, Part, empty, key_of
-from tierkeep._state import _markers, _types
+from tierkeep._state import _encoded, _markers, _types
 from tierkeep._tierkeep import Found
-from tierkeep._weights._files import memory, name_of
+from tierkeep._weights._files import name_of
 from tierkeep.errors import MismatchError
 
 
@@ -64,15 +64,13 @@ class Shards:
         entries = [self._tables[rank].get(name) for rank, name in (one, other)]
         if entries[0] is None or entries[0] != entries[1]:
             return False
-        if 0 in entries[0][1]:
-            return True
-        return self._bytes(*one) == self._bytes(*other)
+        return 0 in entries[0][1] or self._bytes(*one) == self._bytes(*other)
 
     def _bytes(self, rank: int, name: str) -> bytes:
         lib = "numpy" if _types.torch_if_imported() is None else "torch"
         tensor = empty(lib, *self._tables[rank][name], (name,))
         self._shards[rank].read([[(name, tensor)]])
-        return bytes(memory(tensor))
+        return _encoded.bytes_of(tensor)
 
     def read(
         self, turns: Iterable[Sequence[tuple[Key, Any]]], threads: int | None = None

@@ -30,6 +30,7 @@ from tierkeep._state._copy_check import SaveCheck, WrongCopyError, wrong_copy
 from tierkeep._state.device import _numa, _pinning
 from tierkeep._state.device._pinning import PinnedSlot
 from tierkeep._state.device._samples import Samples
+from tierkeep._state.torch import _tensors
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -377,7 +378,9 @@ class Landing:
         self.rows = list(rows)
         self._plan, self._streams, self._checks = plan, streams, checks
         #: torch's count of the writes to each late row, for as long as writes are forbidden.
-        self.versions = {index: _version(rows[index][0]) for index in plan.late} if plan else {}
+        self.versions = (
+            {index: _tensors.version(rows[index][0]) for index in plan.late} if plan else {}
+        )
         self._changed: int | None = None
         self._lock = threading.RLock()
 
@@ -463,7 +466,7 @@ class Landing:
         """Looks for writes so far. Call it when later writes can no longer reach the copy."""
         with self._lock:
             for index, version in self.versions.items():
-                if _version(self.rows[index][0]) != version:
+                if _tensors.version(self.rows[index][0]) != version:
                     self._changed = self.rows[index][1]
                     break
             self.versions = {}
@@ -494,13 +497,6 @@ def _event(stream: Any) -> Any:
     event = sys.modules["torch"].cuda.Event(blocking=True)
     event.record(stream)
     return event
-
-
-def _version(tensor: Any) -> Any:
-    try:
-        return tensor._version
-    except RuntimeError:  # Inference tensors have no count.
-        return None
 
 
 def _wait(device: int, event: Any) -> None:

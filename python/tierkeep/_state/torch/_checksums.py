@@ -13,6 +13,8 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from tierkeep._state.torch import _tensors
+
 _COLUMNS = 1024
 #: Rows that are summed at a time. Each takes 8 KiB of temporary memory.
 _DEVICE_ROWS = 4096
@@ -40,9 +42,7 @@ def checksums(tensors: Mapping[str, Any]) -> dict[str, str]:
 def _blocks(tensor: Any) -> Iterator[Any]:
     """The tensor's bytes as matrices of integers."""
     torch = sys.modules["torch"]
-    data = tensor.detach().contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
-    if data.storage_offset() % 4:
-        data = data.clone()
+    data = _tensors.aligned_bytes(tensor, 4)
     end = len(data) - len(data) % (4 * _COLUMNS)
     if end:
         rows = data[:end].view(torch.int32).view(-1, _COLUMNS)

@@ -18,6 +18,7 @@ from typing import Any
 
 from tierkeep._cluster.ranks import group
 from tierkeep._state import _sharded, _types
+from tierkeep._state.torch import _tensors
 
 # Elements that are summed at a time. Each takes 8 bytes of temporary memory.
 _BLOCK_ELEMENTS = 1 << 22
@@ -106,9 +107,7 @@ def of_words(tensor: Any) -> int:
     weight, the factors of `summarize` are larger than the tensor.
     """
     torch = sys.modules["torch"]
-    data = tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
-    if data.storage_offset() % 4:
-        data = data.clone()
+    data = _tensors.aligned_bytes(tensor, 4)
     end = len(data) - len(data) % _ROW_BYTES
     total = 0
     if end:

@@ -162,8 +162,16 @@ def empty_like_param(param: Any, dtype: str, shape: tuple[int, ...]) -> Any:
     return torch.empty(shape, dtype=of, device=param.device)
 
 
-def to_bytes(tensor: Any) -> bytes:
-    """The bytes of a contiguous tensor or array on the CPU."""
-    if _types.is_torch_tensor(tensor):
-        tensor = tensor.reshape(-1).view(sys.modules["torch"].uint8).numpy()
-    return bytes(tensor.tobytes())
+def aligned_bytes(tensor: Any, alignment: int) -> Any:
+    """The elements as one row of bytes, which can be viewed as words of this size."""
+    flat = tensor.detach().contiguous().as_strided((tensor.numel(),), (1,))
+    data = flat.view(sys.modules["torch"].uint8)
+    return data.clone() if data.storage_offset() % alignment else data
+
+
+def version(tensor: Any) -> int:
+    """torch counts the writes to a tensor, except those through `.data`."""
+    try:
+        return int(tensor._version)
+    except RuntimeError:  # Inference tensors have no count.
+        return 0

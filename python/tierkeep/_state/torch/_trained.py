@@ -57,7 +57,7 @@ class Trained:
         base = {name: value for name, value in state.items() if _is_below(name, frozen)}
         base = {name: value for name, value in base.items() if is_torch_tensor(value)}
         #: Maps the entries that saves leave out to the version of their tensor.
-        self.frozen = {name: _version(value) for name, value in base.items()}
+        self.frozen = {name: _tensors.version(value) for name, value in base.items()}
         self._checksums = {name: _checksums(value) for name, value in base.items()}
         self._ties = {name: id(value) for name, value in base.items()}
         self._entries = len(state)
@@ -89,7 +89,7 @@ class Trained:
         self.base.first = earlier.base.first
 
     def _has_changed(self, name: str, tensor: Any) -> bool:
-        if tensor.requires_grad or _version(tensor) != self.frozen[name]:
+        if tensor.requires_grad or _tensors.version(tensor) != self.frozen[name]:
             return True
         before, local = self._checksums[name], _local(tensor)
         # After a new sharding there is nothing to compare with.
@@ -249,11 +249,6 @@ def _is_below(name: str, parents: set[str]) -> bool:
     return bool(name)
 
 
-def _version(tensor: Any) -> int:
-    """torch counts the writes to a tensor, except those through `.data`."""
-    return 0 if tensor.is_inference() else int(tensor._version)
-
-
 def _local(tensor: Any) -> Any:
     """This rank's part of a tensor. None if its memory cannot be read."""
     local = getattr(tensor, "_local_tensor", tensor)
@@ -299,10 +294,7 @@ def _sums(local: Any, order: list[int]) -> Any:
         parts = [_local(t) for _, t in _tree.leaves(_encoded.encode(local)) if is_torch_tensor(t)]
         sums = [_sums(part, _order(part)) for part in parts if part is not None]
         return torch.cat([torch.empty(0, dtype=torch.uint8, device="cpu"), *sums])
-    data = local.detach().permute(order).contiguous().as_strided((local.numel(),), (1,))
-    data = data.view(torch.uint8)
-    if data.storage_offset() % 8:
-        data = data.clone()
+    data = _tensors.aligned_bytes(local.detach().permute(order), 8)
     end = len(data) - len(data) % (8 * _SUMS)
     columns = _column_sums(data[:end].view(torch.int64).view(-1, _SUMS))
     return torch.cat([columns.view(torch.uint8), data[end:]]).cpu()
