@@ -85,6 +85,7 @@ class Builder:
         allow_pickle: Collection[str],
         others: Mapping[int, _merge.Table] | None = None,
         exclude: Exclude | None = None,
+        table: _merge.Table | None = None,
     ) -> None:
         self.found, self._exclude = found, exclude or Exclude()
         #: The strides for new memory, by the name of the tensor. Default: contiguous.
@@ -103,7 +104,8 @@ class Builder:
         self.matched: dict[Keys, str] = {}
         #: The planned values that only other ranks saved, by path.
         self.borrowed: dict[Keys, _markers.Foreign] = {}
-        self.table = found.tensors
+        #: A caller that has the table passes it, because a source computes it each time.
+        self.table = found.tensors if table is None else table
         #: Maps other ranks to the tensor tables of their shards.
         self.others = others or {}
         self.allow_pickle = allow_pickle

@@ -63,7 +63,7 @@ class SavedShards:
 
     def new_builder(self) -> Builder:
         """A builder for one read, which knows the tensors of all shards found so far."""
-        return Builder(_WithTable(self._found, self._table), self._allow_pickle, self._tables)
+        return Builder(self._found, self._allow_pickle, self._tables, table=self._table)
 
     def own(self, saved: Any, keys: Keys) -> list[Shard]:
         """The shards that the marker itself describes, and that other ranks do not add to it."""
@@ -197,17 +197,6 @@ class SavedShards:
             if found.rank not in self._tables:
                 self._tables[found.rank] = found.tensors
         return self.new_builder().entry(marker, keys)
-
-
-class _WithTable(NamedTuple):
-    """A source that does not compute its table again."""
-
-    found: Any
-    tensors: dict[str, tuple[str, Shape]]
-
-    def read(self, turns: Any, threads: int | None = None) -> tuple[str, list[str]]:
-        report: tuple[str, list[str]] = self.found.read(turns, threads)
-        return report
 
 
 def _is_even(offset: Shape, size: Shape, shape: Shape) -> bool:
