@@ -15,11 +15,13 @@ logger = logging.getLogger("tierkeep")
 Rename = Mapping[str, str] | Callable[[str], str]
 
 
-def rename(tree: Any, how: Rename) -> Any:
+def renamed(tree: Any, how: Rename | None) -> Any:
     """Renames parts of `tree`. `how` maps saved paths to live ones: a mapping with the paths of any
     parts, or a function that gets the path of each tensor. Leaves out moves that the tree does not
     need: a script keeps its names when it goes on from its own checkpoints.
     """
+    if how is None:
+        return tree
     moves = {path: how(path) for path, _ in tensors(tree)} if callable(how) else dict(how)
     moves = {old: new for old, new in moves.items() if old != new}
     places = _Places(tree)
@@ -35,27 +37,19 @@ def rename(tree: Any, how: Rename) -> Any:
     return tree
 
 
-def renamed(tree: Any, how: Rename | None) -> Any:
-    """`tree`, renamed if `how` is given."""
-    return tree if how is None else rename(tree, how)
-
-
 def rename_paths(paths: Iterable[str], how: Rename | None) -> dict[str, str]:
     """Maps the new paths of tensors to their old ones."""
     paths = list(paths)
     if how is None:
         return {path: path for path in paths}
-    if callable(how):
-        moves = [(how(path), path) for path in paths]
-    else:
+    if not callable(how):
         known = {top for path in paths for top in _tops(path)}
         for old in how:
             if old not in known:
                 raise InvalidError(f"rename: the source has no {old}")
-        moves = [(_moved(path, how), path) for path in paths]
     renamed: dict[str, str] = {}
-    for new, path in moves:
-        if renamed.setdefault(new, path) != path:
+    for path in paths:
+        if renamed.setdefault(new := new_path(path, how), path) != path:
             raise InvalidError(f"rename: {renamed[new]} and {path} would both become {new}")
     return renamed
 
@@ -70,12 +64,10 @@ def _tops(path: str) -> Iterator[str]:
 
 def new_path(path: str, how: Rename) -> str:
     """The path of a tensor after the renaming."""
-    return how(path) if callable(how) else _moved(path, how)
-
-
-def _moved(path: str, moves: Mapping[str, str]) -> str:
-    old = next((top for top in _tops(path) if top in moves), None)
-    return path if old is None else moves[old] + path[len(old) :]
+    if callable(how):
+        return how(path)
+    old = next((top for top in _tops(path) if top in how), None)
+    return path if old is None else how[old] + path[len(old) :]
 
 
 def tensors(saved: Any, path: str = "") -> Iterator[tuple[str, _markers.Tensor]]:
