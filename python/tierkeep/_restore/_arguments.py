@@ -19,7 +19,7 @@ from tierkeep._restore._loads import Load, Stage
 from tierkeep._state import _encoded, _jax, _markers, _omegaconf, _tree
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._types import MISSING
-from tierkeep._state.torch import _tensors
+from tierkeep._state.torch import _stateful, _tensors
 
 
 def planned(context: Context, saved: Any, like: Any, keys: Keys, *, in_place: bool = False) -> Make:
@@ -84,9 +84,9 @@ def load_with_undo(
     live: Any,
     keys: Keys,
     *,
-    load: Callable[[Any, Any, str], Any],
     stage: Stage,
     now: Any,
+    load: Callable[[Any, Any, str], None] = _stateful.load,
     like: Any = MISSING,
     adapt: Callable[[Any], Any] = lambda state: state,
 ) -> None:
@@ -104,7 +104,7 @@ def load_with_undo(
     if context.loads.nested > nested:
         stage = max(stage, Stage.HOLDER)
 
-    def put(state: Any) -> Any:
-        return _nested.load(context.loads, live, state, lambda given: load(live, given, where))
+    def put(state: Any) -> None:
+        _nested.load(context.loads, live, state, lambda given: load(live, given, where))
 
     context.loads.add(Load(where, live, stage, lambda: put(adapt(make())), now, put))

@@ -24,7 +24,7 @@ from tierkeep.errors import InvalidError
 _wrapping = threading.RLock()
 
 
-def load(loads: Loads, live: Any, state: Any, loader: Callable[[Any], Any]) -> Any:
+def load(loads: Loads, live: Any, state: Any, loader: Callable[[Any], Any]) -> None:
     """Calls `loader(state)`, which loads `live`. If it fails because it uses an inner object as a
     dict, calls it again with dicts.
     """
@@ -32,7 +32,8 @@ def load(loads: Loads, live: Any, state: Any, loader: Callable[[Any], Any]) -> A
     with contextlib.suppress(InvalidError):  # A pickled value may contain itself.
         inner = [one for _, one in _tree.leaves(state, tensors=False) if _tree.is_object(one)]
     if not inner:
-        return loader(state)
+        loader(state)
+        return
     #: The dict that was last made of each object, by the object's id.
     dicts: dict[int, Any] = {}
 
@@ -56,12 +57,11 @@ def load(loads: Loads, live: Any, state: Any, loader: Callable[[Any], Any]) -> A
             with contextlib.suppress(TypeError, AttributeError):
                 stack.enter_context(_wrapped(cls, load_inner))
         try:
-            return loader(state)
+            loader(state)
         except (TypeError, AttributeError):
-            result = loader(_mapped(unchanged, as_dict))
+            loader(_mapped(unchanged, as_dict))
             if counters(state_of(live)) != counters(unchanged):
                 raise  # Both calls have advanced it.
-            return result
 
 
 @contextlib.contextmanager

@@ -129,7 +129,7 @@ def _source(hook: Any) -> str:
 
 def load_module(
     module: Any, state: dict[str, Any], current: dict[str, Any], strict: bool, where: str
-) -> Any:
+) -> None:
     tree: Any = collections.OrderedDict(state)
     if hasattr(current, "_metadata"):
         # The layers' version numbers: torch's loaders use them to recognise older states.
@@ -142,4 +142,3 @@ def load_module(
     except Exception as error:
         add_note(error, f"(while restoring {where})")
         raise
-    return module

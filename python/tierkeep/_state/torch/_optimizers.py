@@ -256,7 +256,7 @@ def cast_moments(optimizer: Any, casts: Collection[tuple[str, str]]) -> None:
                 state[name] = value.to(param.dtype)
 
 
-def load_optimizer(optimizer: Any, tree: Any, where: str) -> Any:
+def load_optimizer(optimizer: Any, tree: Any, where: str) -> None:
     """Loads `tree`, then undoes the casts of the loader to the parameters' dtype."""
     if loads_by_reference(optimizer) and is_standard(tree):
         tree = _with_options(tree, optimizer.param_groups)
@@ -273,7 +273,6 @@ def load_optimizer(optimizer: Any, tree: Any, where: str) -> Any:
     )
     if has_own_saver or hooks_of(optimizer, "_optimizer_state_dict_post_hooks"):
         _widen_compressed(optimizer)
-    return optimizer
 
 
 def _widen_compressed(optimizer: Any) -> None:

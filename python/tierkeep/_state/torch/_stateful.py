@@ -23,7 +23,7 @@ def _with_saved_dtypes() -> contextlib.AbstractContextManager[None]:
     return context
 
 
-def load(live: Any, tree: Any, where: str) -> Any:
+def load(live: Any, tree: Any, where: str) -> None:
     """Calls `live.load_state_dict(tree)`. Adds the path `where` to an exception."""
     try:
         with _with_saved_dtypes():
@@ -32,10 +32,9 @@ def load(live: Any, tree: Any, where: str) -> Any:
     except Exception as error:
         add_note(error, f"(while restoring {where})")
         raise
-    return live
 
 
-def keep_scaler(scaler: Any, where: str) -> Any:
+def keep_scaler(scaler: Any, where: str) -> None:
     """Keeps the scaler's own scale, because the checkpoint has none: the scaler
     was off when it was saved.
     """
@@ -44,7 +43,6 @@ def keep_scaler(scaler: Any, where: str) -> Any:
         where,
         scaler.get_scale(),
     )
-    return scaler
 
 
 def object_differs(saved: Any, live: Any, now: Any) -> str | None:
