@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from tierkeep._restore._builder import Key, Make, Part
-from tierkeep._state import _copy_check, _jax, _tree
+from tierkeep._state import _copy_check, _jax, _tree, _types
 from tierkeep._state.device import _pinning
 
 logger = logging.getLogger("tierkeep")
@@ -155,9 +155,8 @@ def _room(row: Row) -> int:
 def _split(row: Row, size: int) -> Iterator[Row]:
     """Divides a tensor into boxes of at most `size` bytes, each contiguous in the checkpoint."""
     key, dtype, lives = row
-    torch = sys.modules["torch"]
     # Subclasses may not support slicing, and the elements of float4 have no addresses.
-    is_plain = all(type(live) in (torch.Tensor, torch.nn.Parameter) for live in lives)
+    is_plain = all(type(live) in _types.plain_tensor_types() for live in lives)
     if _room(row) <= size or not is_plain or "float4" in str(dtype):
         yield row
         return

@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from tierkeep._state import _jax, _markers, _omegaconf, _types
+from tierkeep._state import _jax, _markers, _omegaconf, _subclasses, _types
 from tierkeep.errors import InvalidError
 
 
@@ -234,8 +234,7 @@ def is_composite(value: Any) -> bool:
 def _of_tensor(tensor: Any) -> Any:
     shape, layout = tuple(tensor.shape), str(tensor.layout).removeprefix("torch.")
     if hasattr(tensor, "__tensor_flatten__"):
-        names, context = tensor.__tensor_flatten__()
-        parts = {name: getattr(tensor, name) for name in names}
+        parts, context = _subclasses.flattened(tensor)
         return Subclass(_types.name_of(type(tensor)), shape, tensor.stride(), parts, context)
     tensor = tensor.detach()
     if tensor.is_quantized:

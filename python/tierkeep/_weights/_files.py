@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from tierkeep._restore._builder import Key, Part, empty
 from tierkeep._state import _types
-from tierkeep._state.torch._tensors import copy, like
+from tierkeep._state.torch import _tensors
 from tierkeep._tierkeep import describe
 from tierkeep.errors import CheckpointNotFoundError, CorruptError
 
@@ -139,7 +139,7 @@ class _Safetensors:
             if shape == tuple(target.shape) and describe(target)["contiguous"]:
                 reads.append((begin, memory(target)))
             else:
-                buffer = like(target, shape)
+                buffer = _tensors.like(target, shape)
                 self._read([(begin, memory(buffer))], threads)
                 copy_box(target, buffer, key)
                 del buffer
@@ -173,21 +173,13 @@ def copy_box(target: Any, full: Any, key: Key) -> None:
     """Copies the part of `full` that `key` selects into `target`."""
     box = full
     if isinstance(key, Part):
-        index = (*_slices(key), ...)
-        box = full[index]
+        box = full[_tensors.box_index(key.offset, key.size)]
     if hasattr(box, "detach") != hasattr(target, "detach") and 0 not in box.shape:
         # torch and NumPy do not know each other's bfloat16, so the bytes are copied.
         dense = box.detach().contiguous() if hasattr(box, "detach") else box.copy()
         box = empty("torch" if hasattr(target, "detach") else "numpy", *entry_of(box), ())
         memory(box)[:] = memory(dense)
-    copy(target, box)
-
-
-def _slices(part: Part) -> tuple[slice, ...]:
-    """The slices that select a box in its tensor."""
-    return tuple(
-        slice(begin, begin + size) for begin, size in zip(part.offset, part.size, strict=True)
-    )
+    _tensors.copy(target, box)
 
 
 def memory(tensor: Any) -> memoryview:

@@ -9,7 +9,7 @@ from typing import Any
 from tierkeep._restore._context import Context
 from tierkeep._restore._modules import ModulePlan
 from tierkeep._state._paths import Keys
-from tierkeep._state.torch import _modules, _shard_sums
+from tierkeep._state.torch import _modules, _shard_sums, _tensors
 from tierkeep._state.torch._trained import Trained
 from tierkeep._weights._matching import Match
 from tierkeep._weights._view import View
@@ -84,7 +84,7 @@ def unloaded_frozen(view: View, found: Match, live: Trained) -> list[str]:
         theirs = view.tensor(found.names[key]).to(tensor.dtype).reshape(shape or (1,))
         differs = False
         for start, box in _shard_sums.boxes_of(ours):
-            part = theirs[tuple(slice(at, at + n) for at, n in zip(start, box.shape, strict=True))]
+            part = theirs[_tensors.box_index(start, box.shape)]
             # The vocabulary may have grown.
             differs |= not part.float().equal(box[: len(part)].cpu().float())
         parts[key] = _shard_sums.holders(ours), differs

@@ -17,6 +17,7 @@ from tierkeep._restore._builder import Key, Part
 from tierkeep._state import _jax, _markers, _pickles, _types
 from tierkeep._state._paths import Keys
 from tierkeep._state._tree import is_tensor
+from tierkeep._state.torch import _tensors
 from tierkeep._tierkeep import join_path
 from tierkeep._weights import _formats
 from tierkeep._weights._files import Entry, Weights, copy_box, entry_of, name_of
@@ -222,10 +223,8 @@ class _Dcp:
             offset = key.offset if isinstance(key, Part) else (0,) * len(target.shape)
             box = dcp.ChunkStorageMetadata(size(offset), size(target.shape))
             for item in dcp.planner_helpers.create_read_items_for_chunk_list(fqn, described, [box]):
-                spans = zip(item.dest_offsets, item.lengths, strict=True)
                 local = target.detach() if hasattr(target, "detach") else target
-                region = (*(slice(a, a + n) for a, n in spans), ...)
-                self._targets[id(item)] = local[region]
+                self._targets[id(item)] = local[_tensors.box_index(item.dest_offsets, item.lengths)]
                 items.append(item)
         try:
             self._reader.read_data(dcp.LoadPlan(items), self).wait()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import mmap
 import sys
+from collections.abc import Iterable
 from typing import Any
 
 from tierkeep._state import _sharded, _types
@@ -175,3 +176,8 @@ def version(tensor: Any) -> int:
         return int(tensor._version)
     except RuntimeError:  # Inference tensors have no count.
         return 0
+
+
+def box_index(offset: Iterable[int], size: Iterable[int]) -> tuple[Any, ...]:
+    """The index that selects a box as a view, also of a tensor without dimensions."""
+    return (*(slice(at, at + length) for at, length in zip(offset, size, strict=True)), ...)
