@@ -289,7 +289,7 @@ class Keeper:
 
     def _place(self, index: int, loader: Any) -> FollowedPlace:
         if id(loader) not in self._places:
-            job = followed.Job(self.ckpt.rank, self.ckpt.world_size, driver(self.ckpt).changes)
+            job = followed.Shared(self.ckpt.rank, self.ckpt.world_size, driver(self.ckpt).changes)
             self._places[id(loader)] = FollowedPlace(loader, numbered("dataloader", index), job)
         return self._places[id(loader)]
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 
-from tierkeep._job.loaders.followed import Followed, Job, Pass
+from tierkeep._job.loaders.followed import Followed, Pass, Shared
 from tierkeep._job.loaders.of_accelerate import Place, State
 from tierkeep._state._markers import PER_RANK
 from tierkeep._state._types import MISSING
@@ -30,10 +30,10 @@ _places: weakref.WeakValueDictionary[int, FollowedPlace] = weakref.WeakValueDict
 class FollowedPlace(Place):
     """`name` is for messages."""
 
-    def __init__(self, loader: Any, name: str, job: Job) -> None:
+    def __init__(self, loader: Any, name: str, shared: Shared) -> None:
         super().__init__(loader)
-        self._name, self._job = name, job
-        self._followed = Followed(loader, name, job)
+        self._name, self._shared = name, shared
+        self._followed = Followed(loader, name, shared)
         #: The passes under way, oldest first, and the newest pass of a stateful loader.
         self._open: list[Pass] = []
         self._newest: Pass | None = None
@@ -41,10 +41,10 @@ class FollowedPlace(Place):
         self.is_reading = False
         self._restored_epoch = 0
         #: Set it before a restore. Checkpoints up to 0.3.0 lack it in the state of a loader.
-        self.saved_ranks = job.ranks
+        self.saved_ranks = shared.ranks
         _places[id(loader)] = self
         for kind in (DataLoaderShard, DataLoaderDispatcher):
-            job.changes.patch(kind, "__iter__", _following)
+            shared.changes.patch(kind, "__iter__", _following)
 
     def state_dict(self) -> State:
         current = self._newest or next(reversed(self._open), None)
@@ -66,11 +66,11 @@ class FollowedPlace(Place):
         batches = _data_position.batches_in_epoch(self._loader.base_dataloader, state["place"])
         if not batches:
             return None
-        if self.saved_ranks != self._job.ranks and self._job.rank == 0:
+        if self.saved_ranks != self._shared.ranks and self._shared.rank == 0:
             logger.warning(
                 "%s was saved by %d ranks and an earlier release, and the job has %d ranks now. "
                 "This epoch may repeat or skip rows",
-                *(self._name, self.saved_ranks, self._job.ranks),
+                *(self._name, self.saved_ranks, self._shared.ranks),
             )
         position = self._followed.reader.new_epoch(state["epoch"])
         position.batches = batches

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from tierkeep._base._changes import Changes
-from tierkeep._job.loaders.followed import Followed, Job, Pass, State
+from tierkeep._job.loaders.followed import Followed, Pass, Shared, State
 from tierkeep._job.loaders.generators import States, plain
 from tierkeep._job.loaders.stateful import ByLoaderState
 from tierkeep._job.patches import replaced, wrapped
@@ -104,8 +104,8 @@ class Loaders:
         self._loop = loop = trainer.fit_loop
         self._data = _compat.TrainingData(loop)
         ranks = trainer.global_rank, trainer.world_size
-        self._job = Job(*ranks, Changes(), may_be_moved=True)
-        self._undo.callback(self._job.changes.undo)
+        self._shared = Shared(*ranks, Changes(), may_be_moved=True)
+        self._undo.callback(self._shared.changes.undo)
         original = _host.CombinedLoader.__iter__
 
         def begin(combined: Any) -> Any:
@@ -215,7 +215,7 @@ class Loaders:
 
     def _source(self, loader: Any, index: int, count: int) -> _Source:
         name = "the training data" if count == 1 else f"training loader {index}"
-        return _Source(Followed(loader, name, self._job), self._data)
+        return _Source(Followed(loader, name, self._shared), self._data)
 
     def _count_todays_batches(self) -> None:
         """Lightning ends the epoch by its count, which other ranks or batches have outdated."""

@@ -31,7 +31,7 @@ State = dict[str, Any]
 
 
 @dataclasses.dataclass
-class Job:
+class Shared:
     """What the loaders of one rank share."""
 
     rank: int
@@ -106,10 +106,10 @@ class Pass:
 class Followed:
     """Create it before the first pass. `name` is for warnings."""
 
-    def __init__(self, loader: Any, name: str, job: Job) -> None:
+    def __init__(self, loader: Any, name: str, shared: Shared) -> None:
         self.loader = loader
         self.generators = Generators(loader)
-        self._name, self._job = name, job
+        self._name, self._shared = name, shared
         first = self.generators.watcher()().items()
         self._origins = {name: origin_of(state) for name, state in first}
         self.reader = self._new_reader()
@@ -136,8 +136,8 @@ class Followed:
         own = self.generators.own()
         states = self.generators.states() if own else {}
         return place | {
-            "rank": self._job.rank,
-            "ranks": self._job.ranks,
+            "rank": self._shared.rank,
+            "ranks": self._shared.ranks,
             "origins": self._origins,
             "generators": {name: states[name] for name in own},
             "first_counters": self._first_counters,
@@ -234,20 +234,20 @@ class Followed:
         return reader
 
     def _new_reader(self) -> Reader:
-        job = self._job
-        context = Context(self.generators, (), job.changes, _check, True, job.may_be_moved)
+        shared = self._shared
+        context = Context(self.generators, (), shared.changes, _check, True, shared.may_be_moved)
         if not isinstance(self.loader, Iterable) and not hasattr(self.loader, "__len__"):
             return ByIterator(self.loader, context)  # It has only `__getitem__`.
         return reader_of(self.loader, context)
 
     def _data_at(self, position: Position, reader: Reader) -> Data:
-        data = Data(reader, is_first_rank=self._job.rank == 0, name=self._name)
+        data = Data(reader, is_first_rank=self._shared.rank == 0, name=self._name)
         data.move_to(position, self._change() if position.batches else Change())
         return data
 
     def _change(self) -> Change:
-        saved, job = self._saved, self._job
-        ranks = (saved["rank"], saved["ranks"]), (job.rank, job.ranks)
+        saved, shared = self._saved, self._shared
+        ranks = (saved["rank"], saved["ranks"]), (shared.rank, shared.ranks)
         return change_of(*ranks, saved["origins"], self._origins)
 
     def _set_by_script(self) -> dict[str, int]:
