@@ -379,7 +379,7 @@ class Checkpointer:
         timeouts_s: Mapping[str, float] | None = None,
     ) -> None:
         arguments = dict(locals())
-        policy = Policy.of(arguments)
+        policy = Policy(arguments)
         found = identity.detect(value("rank", arguments), value("world_size", arguments))
         session = _open_session(arguments, policy, found)
         fresh = value("fresh", arguments)

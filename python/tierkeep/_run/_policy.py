@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any
 
 from tierkeep._base.settings._checks import setting, switch
@@ -16,51 +15,38 @@ from tierkeep.errors import InvalidError
 KEPT = ("keep_every", "object_keep_every")
 
 
-@dataclass(slots=True)
 class Policy:
-    every: int
-    #: With `every="auto"`: the bytes a day for the disk and the bucket. `every` is then 1. The
-    #: schedule itself is in the core (`checkpointer/auto.rs`).
-    auto: tuple[int, ...] | None
-    pause_s: float
-    capture: str
-    #: None: scheduled saves wait for a slow tier, and are skipped during an outage.
-    busy: str | None
-    max_failures: int
-    stop_signals: frozenset[int] | None
-    check_state: bool
-    #: Whether tierkeep looks for tensors that are identical on several ranks.
-    compares_ranks: bool
-    #: Nobody has chosen when to save.
-    is_default: bool
+    """Checks the arguments, and adds environment variables and defaults."""
 
-    @classmethod
-    def of(cls, arguments: Mapping[str, Any]) -> Policy:
-        """Checks the arguments, and adds environment variables and defaults."""
-
+    def __init__(self, arguments: Mapping[str, Any]) -> None:
         def is_set(name: str) -> bool:
             return bool(setting(name, arguments[name], "") != "")
 
-        every, minutes = value("every", arguments), value("every_minutes", arguments)
-        is_auto, capture = every == "auto", value("capture", arguments)
-        if is_auto and minutes:
+        every = value("every", arguments)
+        self.every: int = 1 if every == "auto" else every
+        self.pause_s: float = 60 * value("every_minutes", arguments)
+        #: With `every="auto"`: the bytes a day for the disk and the bucket. The schedule itself is
+        #: in the core (`checkpointer/auto.rs`).
+        self.auto: tuple[int, ...] | None = None
+        if every != "auto":
+            for name in passed(AUTO, arguments):
+                raise InvalidError(f'{name} limits only every="auto": pass that, or remove {name}')
+        elif self.pause_s:
             raise InvalidError('every="auto" chooses the time between saves: remove every_minutes')
-        for name in () if is_auto else passed(AUTO, arguments):
-            raise InvalidError(f'{name} limits only every="auto": pass that, or remove {name}')
+        else:
+            self.auto = tuple(value(name, arguments) for name in having(AUTO))
+        #: Nobody has chosen when to save.
+        self.is_default = not (is_set("every") or is_set("every_minutes"))
+        self.capture: str = value("capture", arguments)
+        #: None: scheduled saves wait for a slow tier, and are skipped during an outage.
+        self.busy: str | None = value("busy", arguments) if is_set("busy") else None
+        self.max_failures: int = value("max_failures", arguments) or sys.maxsize
+        self.stop_signals = _stop.numbers(arguments["stop_signals"])
+        self.check_state = bool(value("check_state", arguments))
         detects = arguments["replicated"] is None and switch("TIERKEEP_REPLICATED", default=True)
-        return cls(
-            every=1 if is_auto else every,
-            auto=tuple(value(name, arguments) for name in having(AUTO)) if is_auto else None,
-            pause_s=60 * minutes,
-            capture=capture,
-            busy=value("busy", arguments) if is_set("busy") else None,
-            max_failures=value("max_failures", arguments) or sys.maxsize,
-            stop_signals=_stop.numbers(arguments["stop_signals"]),
-            check_state=bool(value("check_state", arguments)),
-            # A comparison waits for the device, which an overlapped save must not do.
-            compares_ranks=detects and capture == "now",
-            is_default=not (is_set("every") or is_set("every_minutes")),
-        )
+        #: Whether tierkeep looks for tensors that are identical on several ranks. That waits for
+        #: the device, which an overlapped save must not do.
+        self.compares_ranks = detects and self.capture == "now"
 
     def check_tiers(self, settings: Mapping[str, Any]) -> None:
         """Refuses settings that select by divisibility, which irregular steps would rarely meet."""
