@@ -19,6 +19,7 @@ Steps that DCP itself wrote to the folder are listed too, but without files. `dc
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 import sys
@@ -184,11 +185,8 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no typ
         reading.connect(at.run, at.step, {"ram_dir": self._ram_dir, "storage_options": options})
         return Reader(address, self._ram_dir, options)
 
-    def _chosen(self, at: Place) -> dict[int, Found]:
-        return dict(self._reader(at).choose(at.step)[0])
-
     def _shard(self, path: str, at: Place, rank: int) -> _Safetensors:
-        shards = self._chosen(at)
+        shards = dict(self._reader(at).choose(at.step)[0])
         if rank not in shards:
             raise CheckpointNotFoundError(f"{path}: rank {rank} saved nothing in this checkpoint")
         return _Safetensors(shards[rank], shards)
@@ -264,11 +262,8 @@ class _File(AbstractBufferedFile):  # type: ignore[misc]
 
 
 def _bytes_of(dtype: str, shape: tuple[int, ...]) -> int:
-    count = 1
-    for extent in shape:
-        count *= extent
     bits = re.search(r"[0-9]+", dtype)
-    return count * (int(bits[0]) if bits else 8) // 8
+    return math.prod(shape) * (int(bits[0]) if bits else 8) // 8
 
 
 def _join_torch() -> None:

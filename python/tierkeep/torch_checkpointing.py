@@ -37,12 +37,12 @@ from torch_checkpointing import CheckpointManager
 from torch_checkpointing.types import RankInfo
 from typing_extensions import Buffer
 
-from tierkeep._base.settings._address import anywhere
 from tierkeep._base.settings._names import Place, place
 from tierkeep._base.settings._retention import keeping
 from tierkeep._job import storage as runs
 from tierkeep._job.checkpointer import Level
 from tierkeep._restore._builder import Part
+from tierkeep._run._load import open_reader
 from tierkeep._state.torch._tensors import MADV_HUGEPAGE
 from tierkeep._tierkeep import Found, Reader, join_path
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
@@ -360,8 +360,7 @@ class Storage(host.Storage):
         return at
 
     def _reader(self, run: str, lists: bool = False) -> Reader:
-        options = self._config.storage_options
-        return Reader(anywhere(run, options, lists), self._config.ram_dir, dict(options or {}))
+        return open_reader(run, self._config.ram_dir, self._config.storage_options, lists)
 
     def _steps(self, path: Path) -> list[str]:
         try:

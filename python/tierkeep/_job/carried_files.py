@@ -47,8 +47,4 @@ def saved(shard: Found, entry: str, key: str = FILES) -> Files:
     tree = _markers.at(shard.tree, entry, key)
     if tree is None:
         return []
-    builder = Builder(shard, set())
-    make = builder.make(tree, (entry, key))
-    if builder.targets:
-        builder.read(None)
-    return list(make())
+    return list(Builder(shard, set()).build(tree, (entry, key), None))

@@ -123,6 +123,13 @@ class Builder:
         """
         return self.found.read([list(self.targets.items())], threads)
 
+    def build(self, saved: Any, keys: Keys, threads: int | None) -> Any:
+        """The new value for `saved`, with the bytes of its tensors."""
+        make = self.make(saved, keys)
+        if self.targets:
+            self.read(threads)
+        return make()
+
     def make(
         self,
         saved: Any,

@@ -86,7 +86,7 @@ def load(
     """
     step, attempt = count("step", step), count("attempt", attempt)
     rank, threads = count("rank", rank), count("threads", threads)
-    reader = _reader(destination, ram_dir, storage_options)
+    reader = open_reader(destination, ram_dir, storage_options)
     how = (rank, include, frozenset(names(allow_pickle)), threads)
     chosen: list[tuple[int, int]] = []
     for tries_left in reversed(range(_TRIES)):
@@ -116,7 +116,7 @@ def steps(
     This function takes no lock and writes nothing. Its arguments mean the same as in `load`.
     """
     try:
-        reader = _reader(destination, ram_dir, storage_options, lists=True)
+        reader = open_reader(destination, ram_dir, storage_options, lists=True)
     except CheckpointNotFoundError:  # A training that starts now has saved nothing yet.
         return []
     return [StepInfo(**row) for row in reader.steps()]
@@ -136,7 +136,7 @@ def latest_step(
     This function takes no lock and writes nothing. Its arguments mean the same as in `load`.
     """
     try:
-        reader = _reader(destination, ram_dir, storage_options, lists=True)
+        reader = open_reader(destination, ram_dir, storage_options, lists=True)
     except CheckpointNotFoundError:
         step = None
     else:
@@ -146,12 +146,13 @@ def latest_step(
     return step
 
 
-def _reader(
+def open_reader(
     destination: str | os.PathLike[str],
     ram_dir: str | os.PathLike[str] | None,
     storage_options: Mapping[str, str] | None,
     lists: bool = False,
 ) -> Reader:
+    """Reads a run without a lock. With `lists`, it is only for listing the steps."""
     return Reader(
         anywhere(destination, storage_options, lists),
         None if ram_dir is None else os.fspath(ram_dir),

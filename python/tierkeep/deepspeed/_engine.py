@@ -20,13 +20,13 @@ from deepspeed.runtime.checkpoint_engine.checkpoint_engine import (
 
 from tierkeep._base._facts import StepInfo
 from tierkeep._base.settings import _ignored
-from tierkeep._base.settings._address import anywhere
 from tierkeep._base.settings._retention import keeping
 from tierkeep._cluster.ranks.group import of_first_rank
 from tierkeep._job import placeholders
 from tierkeep._job.checkpointer import Checkpointer, Level
 from tierkeep._job.storage import OpenRun
-from tierkeep._tierkeep import Reader, parse_address
+from tierkeep._run._load import open_reader
+from tierkeep._tierkeep import parse_address
 from tierkeep.deepspeed import _files, _values
 from tierkeep.deepspeed._compat import check_engine, committed_tag, read_with
 from tierkeep.deepspeed._reading import OWN, CheckpointShards, tag_of
@@ -428,8 +428,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
             if ours:
                 reader = self._known.reader()
             else:
-                ram_dir, options = self._known.ram_dir, self._storage_options
-                reader = Reader(anywhere(place.run, options), ram_dir, dict(options or {}))
+                reader = open_reader(place.run, self._known.ram_dir, self._storage_options)
             try:
                 found = reader.choose_for(self.ckpt.rank, place.step)
             except CheckpointNotFoundError as error:

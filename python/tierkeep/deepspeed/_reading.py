@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 
-from tierkeep._base.settings._address import anywhere
 from tierkeep._base.settings._checks import names
 from tierkeep._restore._builder import Builder
+from tierkeep._run._load import open_reader
 from tierkeep._state import _markers
 from tierkeep._tierkeep import Found, Reader, parse_path
 from tierkeep.deepspeed import _files, _values
@@ -49,11 +49,9 @@ class CheckpointShards:
         if keys and isinstance(saved, _markers.Mapping):
             rows = [(key, value) for key, value in saved.entries if key in keys]
             saved = _markers.Mapping(saved.kind, rows, saved.factory)
-        builder = Builder(shard, allow_pickle)
-        make = builder.make(saved, (*self._keys, name))
-        if builder.targets:
-            builder.read(threads)
-        return _values.given(make())
+        return _values.given(
+            Builder(shard, allow_pickle).build(saved, (*self._keys, name), threads)
+        )
 
     def own_names(self) -> Iterable[str]:
         """The names of the files in this rank's shard, or in the nearest one if this
@@ -125,8 +123,7 @@ def export(
         CorruptError: No tier has an intact copy of the checkpoint.
     """
     run, allowed = parse_path(destination), names(allow_pickle)
-    ram = None if ram_dir is None else os.fspath(ram_dir)
-    reader = Reader(anywhere(run, storage_options), ram, dict(storage_options or {}))
+    reader = open_reader(run, ram_dir, storage_options)
     reading = CheckpointShards(run, reader.choose_for(0, step), reader)
     if HOSTED in reading.own_names():
         raise InvalidError(

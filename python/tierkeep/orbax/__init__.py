@@ -21,12 +21,11 @@ The run keeps what Orbax has committed until Orbax deletes it.
 from tierkeep._base.settings import _versions
 
 with _versions.importing(__name__, "orbax-checkpoint", "jax"):
-    from tierkeep.orbax import _cleanup, _lost
+    from tierkeep.orbax import _lost
     from tierkeep.orbax._handler import Handler, Restore, Save
     from tierkeep.orbax._next import PyTreeHandler, context
     from tierkeep.orbax._steps import close_all
 
 __all__ = ["Handler", "PyTreeHandler", "Restore", "Save", "close_all", "context"]
 
-_cleanup.guard()
 _lost.guard()

@@ -6,19 +6,17 @@ with `cleanup_tmp_directories=True` deletes it when it starts. So the manager's 
 contains a run gets this file before the first byte of the run is written.
 
 Runs of tierkeep 0.1.0 may be in a directory without the file. Orbax cleans up in the manager's
-constructor, before it calls any handler. So `guard` wraps this constructor, and marks such
-directories first. This cannot help managers that a process creates before it imports
+constructor, before it calls any handler. So `_lost.guard` wraps this constructor, and marks
+such directories first. This cannot help managers that a process creates before it imports
 `tierkeep.orbax`, or without importing it.
 """
 
 from __future__ import annotations
 
-import functools
 import logging
 import os
-from typing import Any
+from collections.abc import Iterable
 
-import orbax.checkpoint as ocp
 from etils import epath
 
 from tierkeep._base.settings._address import is_url
@@ -27,15 +25,6 @@ logger = logging.getLogger("tierkeep")
 
 #: The name that Orbax uses.
 _COMMIT_FILE = "commit_success.txt"
-
-#: The runs that handlers of this process save to, if they are not in the default place.
-_named: set[str] = set()
-
-
-def name(run: str | None) -> None:
-    """Notes the run of a handler, because it may be in a manager's directory."""
-    if run is not None:
-        _named.add(run)
 
 
 def mark(root: epath.Path, path: str) -> None:
@@ -49,22 +38,9 @@ def mark(root: epath.Path, path: str) -> None:
         commit_file.write_text("tierkeep keeps runs here: this is no unfinished checkpoint\n")
 
 
-def guard() -> None:
-    """Makes every manager that cleans up mark the runs first."""
-    make = ocp.CheckpointManager.__init__
-
-    @functools.wraps(make)
-    def mark_and_make(self: Any, directory: Any, *args: Any, **kwargs: Any) -> None:
-        options = kwargs.get("options", args[1] if len(args) > 1 else None)
-        if getattr(options, "cleanup_tmp_directories", False):
-            _mark_existing(epath.Path(directory))
-        make(self, directory, *args, **kwargs)
-
-    ocp.CheckpointManager.__init__ = mark_and_make
-
-
-def _mark_existing(root: epath.Path) -> None:
-    for path in (str(root / "tierkeep" / "default"), *_named):
+def mark_existing(root: epath.Path, runs: Iterable[str]) -> None:
+    """Marks the directories in `root` that have the default run, or one of `runs`."""
+    for path in (str(root / "tierkeep" / "default"), *runs):
         below = _below(root, path)
         try:
             if below is not None and below.exists():

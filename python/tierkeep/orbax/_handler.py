@@ -12,7 +12,7 @@ from etils import epath
 from tierkeep._job.checkpointer import Level
 from tierkeep._tierkeep import parse_address
 from tierkeep.errors import InvalidError
-from tierkeep.orbax import _cleanup, _lost, _steps
+from tierkeep.orbax import _lost, _places, _steps
 
 
 class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
@@ -75,7 +75,6 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
     ) -> None:
         processes = multiprocessing_options or ocp.options.MultiprocessingOptions()
         where = None if run is None else parse_address(os.fsdecode(run)).rstrip("/")
-        _cleanup.name(where)
         self._how = _steps.HandlerSettings(where, level, timeout_s, processes.primary_host, options)
         _lost.note(self._how)
         self._saved_to: set[str] = set()
@@ -96,17 +95,17 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
         """Returns a new tree. If Orbax itself has saved the step, Orbax restores it."""
         args = args or Restore()
         directory = epath.Path(directory)
-        if not _steps.is_ours(directory):
+        if (saved := _places.read(directory)) is None:
             return _theirs(directory, args)
         partial, given = args.partial_restore, args.restore_args
-        return _steps.restore(directory, self._how, args.item, partial=partial, restore_args=given)
+        return _steps.restore(directory, saved, self._how, args.item, partial, given)
 
     def metadata(self, directory: epath.Path) -> Any:
         """The tree with a `jax.ShapeDtypeStruct` for each array: a target of `Restore`."""
         directory = epath.Path(directory)
-        if not _steps.is_ours(directory):
+        if (saved := _places.read(directory)) is None:
             return ocp.StandardCheckpointHandler().metadata(directory)
-        return _steps.metadata(directory, self._how)
+        return _steps.metadata(saved, self._how)
 
     def close(self) -> None:
         """Waits for the newest checkpoints, and closes the runs."""

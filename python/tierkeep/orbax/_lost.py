@@ -15,7 +15,7 @@ from etils import epath
 from tierkeep._base.settings._address import run_key
 from tierkeep._job import placeholders
 from tierkeep.errors import CheckpointNotFoundError, TierkeepError
-from tierkeep.orbax import _compat, _deletions, _levels, _places, _steps
+from tierkeep.orbax import _cleanup, _compat, _deletions, _levels, _places, _steps
 
 #: The settings of this process's newest handler for each run. None is the run in the default place.
 _handlers: dict[str | None, _steps.HandlerSettings] = {
@@ -29,12 +29,16 @@ def note(how: _steps.HandlerSettings) -> None:
 
 
 def guard() -> None:
-    """Makes every manager hide lost steps, and keep the steps that it would then need."""
+    """Makes every manager spare runs, hide lost steps, and keep the steps that it then needs."""
     make = ocp.CheckpointManager.__init__
 
     @functools.wraps(make)
-    def make_and_guard(self: Any, *args: Any, **kwargs: Any) -> None:
-        make(self, *args, **kwargs)
+    def make_and_guard(self: Any, directory: Any, *args: Any, **kwargs: Any) -> None:
+        options = kwargs.get("options", args[1] if len(args) > 1 else None)
+        if getattr(options, "cleanup_tmp_directories", False):
+            runs = [how.run for how in _handlers.values() if how.run]
+            _cleanup.mark_existing(epath.Path(directory), runs)
+        make(self, directory, *args, **kwargs)
         _compat.wrap_deleter(self, _deletions.Deleter)
 
     ocp.CheckpointManager.__init__ = make_and_guard

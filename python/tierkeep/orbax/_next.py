@@ -11,7 +11,7 @@ from etils import epath
 
 from tierkeep._base.settings import _versions
 from tierkeep._job.checkpointer import Level
-from tierkeep.orbax import _cleanup, _compat, _lost, _steps, _trees
+from tierkeep.orbax import _compat, _lost, _places, _steps, _trees
 
 # The name of the tree that Orbax's `save` and `load` are about.
 _STATE = "state"
@@ -61,23 +61,23 @@ class PyTreeHandler:
     async def load(self, directory: Any, abstract_checkpointable: Any = None) -> Awaitable[Any]:
         """Returns a new tree. If Orbax itself has saved the directory, Orbax loads it."""
         where = epath.Path(directory)
-        if not _steps.is_ours(where):
+        if (saved := _places.read(where)) is None:
             theirs: Awaitable[Any] = await ocp.handlers.PyTreeHandler().load(
                 directory, abstract_checkpointable
             )
             return theirs
         partial = _compat.current_context().pytree_options.loading.partial_load
-        return self._load(where, abstract_checkpointable, partial)
 
-    async def _load(self, directory: epath.Path, target: Any, partial: bool) -> Any:
-        return _steps.restore(directory, self._how(), target, partial=partial)
+        async def restore() -> Any:
+            return _steps.restore(where, saved, self._how(), abstract_checkpointable, partial)
+
+        return restore()
 
     async def metadata(self, directory: Any) -> Any:
         """The tree with a `jax.ShapeDtypeStruct` for each array."""
-        where = epath.Path(directory)
-        if not _steps.is_ours(where):
+        if (saved := _places.read(epath.Path(directory))) is None:
             return await ocp.handlers.PyTreeHandler().metadata(directory)
-        return _steps.metadata(where, self._how())
+        return _steps.metadata(saved, self._how())
 
     def is_handleable(self, checkpointable: Any) -> bool:
         """Whether `checkpointable` is a tree with an array."""
@@ -100,7 +100,6 @@ def context(handler: type[PyTreeHandler] = PyTreeHandler) -> ocp.Context:
         ocp.save("/ckpt/gpt/100", state)
     """
     _versions.require("orbax-checkpoint", "0.12", "tierkeep.orbax.context")
-    _cleanup.name(handler.run)
     _lost.note(_steps.HandlerSettings(handler.run, handler.level, 0.0, 0, handler.options))
     known = ocp.handlers.global_registry()
     registry = ocp.handlers.local_registry(include_global_registry=False)

@@ -23,7 +23,6 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
-import os
 import weakref
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -33,7 +32,6 @@ from orbax.checkpoint import multihost
 
 from tierkeep._base._notes import add_note
 from tierkeep._base.settings import _ignored
-from tierkeep._base.settings._address import anywhere
 from tierkeep._base.settings._checks import names
 from tierkeep._cluster.nodes import reading
 from tierkeep._cluster.nodes.folder import homes
@@ -42,10 +40,11 @@ from tierkeep._job import storage
 from tierkeep._job.checkpointer import Checkpointer
 from tierkeep._restore._builder import Builder
 from tierkeep._restore._plan import RestoreOptions
+from tierkeep._run._load import open_reader
 from tierkeep._run._restorer import Part, fill
 from tierkeep._run._saves import most_durable
 from tierkeep._state._paths import Include
-from tierkeep._tierkeep import Found, Reader, Save
+from tierkeep._tierkeep import Found, Save
 from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
 from tierkeep.orbax import _cleanup, _levels, _places, _shardings, _trees
 
@@ -129,23 +128,17 @@ def save(directory: epath.Path, tree: Any, how: HandlerSettings) -> Commit:
     return Commit(known, saved, at, reference, _shardings.of(stored) if how.is_primary else {})
 
 
-def is_ours(directory: epath.Path) -> bool:
-    """Whether the arrays of a committed directory are in a run."""
-    return _places.read(directory) is not None
-
-
 def restore(
     directory: epath.Path,
+    reference: _places.Reference,
     how: HandlerSettings,
     target: Any,
-    *,
     partial: bool,
     restore_args: Any = None,
 ) -> Any:
     """The tree of a committed directory. This takes no lock. An attempt that begins
     later resumes from this step.
     """
-    reference = _reference(directory)
     found = find(reference, how)
     allow_pickle = names(how.options.get("allow_pickle", ()))
     threads = how.options.get("threads")
@@ -156,11 +149,7 @@ def restore(
         if saved or given or target is not None:
             mine = _trees.Target(found, allow_pickle, saved, given).complete(mine, found.tree)
     if mine is None:
-        builder = Builder(found, allow_pickle)
-        make = builder.make(found.tree, ())
-        if builder.targets:
-            builder.read(threads)
-        tree = make()
+        tree = Builder(found, allow_pickle).build(found.tree, (), threads)
     else:
         who = _who(how.options)
         savers = sorted(how.options.get("ranks") or range(who[1]))
@@ -173,9 +162,8 @@ def restore(
     return _trees.part(new, target) if partial and target is not None else new
 
 
-def metadata(directory: epath.Path, how: HandlerSettings) -> Any:
+def metadata(reference: _places.Reference, how: HandlerSettings) -> Any:
     """The tree with a `jax.ShapeDtypeStruct` for each array."""
-    reference = _reference(directory)
     found = find(reference, how)
     builder = _trees.Abstract(found, names(how.options.get("allow_pickle", ())))
     return _trees.with_keys(builder.make(found.tree, ())(), reference.keys)
@@ -213,11 +201,9 @@ def find(reference: _places.Reference, how: HandlerSettings) -> Found:
     if (known := storage.opened(run)) is not None:
         return known.reader().choose_for(rank, step, attempt)
     reading.connect(run, step, how.options)
-    ram_dir = how.options.get("ram_dir")
     for home, run_options in homes(run, how.options):
-        address = anywhere(home, run_options)
         try:
-            reader = Reader(address, ram_dir and os.fspath(ram_dir), dict(run_options or {}))
+            reader = open_reader(home, how.options.get("ram_dir"), run_options)
             return reader.choose_for(rank, step, attempt)
         except CheckpointNotFoundError as error:
             missing = error
@@ -227,13 +213,6 @@ def find(reference: _places.Reference, how: HandlerSettings) -> Found:
         f"machine, delete Orbax's directory of step {step} to resume from an earlier step)",
     )
     raise missing
-
-
-def _reference(directory: epath.Path) -> _places.Reference:
-    reference = _places.read(directory)
-    if reference is None:
-        raise InvalidError(f"{directory} was not saved by tierkeep")
-    return reference
 
 
 def _who(options: Mapping[str, Any]) -> tuple[int, int]:

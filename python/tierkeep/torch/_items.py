@@ -26,7 +26,6 @@ from torch.distributed.checkpoint.metadata import (
 from torch.distributed.checkpoint.planner import SavePlan, WriteItem, WriteItemType
 
 from tierkeep._restore import _merge
-from tierkeep._restore._builder import Make
 from tierkeep._restore._saved_shards import SavedShards
 from tierkeep._state import _encoded, _gaps, _markers, _subclasses, _types
 from tierkeep._state._sharded import Box, Pieces
@@ -246,16 +245,6 @@ def _subclass_metadata(leaf: Leaf, subclasses: SavedShards) -> TensorStorageMeta
         for shard in subclasses.all(leaf.saved, leaf.path)
     ]
     return TensorStorageMetadata(TensorProperties(dtype=dtype), torch.Size(shape), chunks)
-
-
-def to_bytes(saved: Any, make: Make) -> io.BytesIO:
-    """A value as the bytes that a planner expects."""
-    if is_pickled(saved):
-        return io.BytesIO(saved.fields["data"])
-    stream = io.BytesIO()
-    torch.save(make(), stream)
-    stream.seek(0)
-    return stream
 
 
 def is_pickled(saved: Any) -> bool:

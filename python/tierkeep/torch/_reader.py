@@ -249,8 +249,11 @@ class StorageReader(_StorageReader):
         return tuple(described.size), described.properties.dtype
 
     def _value(self, leaf: _items.Leaf) -> io.BytesIO:
-        builder = Builder(leaf.found, self._allow_pickle)
-        make = builder.make(leaf.saved, leaf.path)
-        if builder.targets:
-            builder.read(self._threads)
-        return _items.to_bytes(leaf.saved, make)
+        """A value as the bytes that a planner expects."""
+        if _items.is_pickled(leaf.saved):
+            return io.BytesIO(leaf.saved.fields["data"])
+        value = Builder(leaf.found, self._allow_pickle).build(leaf.saved, leaf.path, self._threads)
+        stream = io.BytesIO()
+        torch.save(value, stream)
+        stream.seek(0)
+        return stream

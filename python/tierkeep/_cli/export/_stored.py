@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 from tierkeep._job.managers.run import RECORD
 from tierkeep._restore._builder import Builder, Key, Make, Part, Source, empty, key_of
-from tierkeep._run._load import _prune, _reader
+from tierkeep._run._load import _prune, open_reader
 from tierkeep._state import _markers
 from tierkeep._state._paths import Include, Keys
 from tierkeep._state._script import split_record
@@ -45,7 +45,7 @@ class TaskCheckpoint(Builder):
     """The checkpoint that a task names. `make` returns an `Unread` for each tensor."""
 
     def __init__(self, task: dict[str, Any]) -> None:
-        reader = _reader(task["run"], task["ram_dir"], dict(task["options"]))
+        reader = open_reader(task["run"], task["ram_dir"], dict(task["options"]))
         if task["rank"] is None:
             gathered = Gathered(reader, task["step"], task["attempt"])
             self.shard = gathered.found
