@@ -24,6 +24,7 @@ from harness import finish, settle
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
 from tierkeep.transformers import CheckpointCallback
+from tierkeep.transformers._training import Training
 
 
 def timed(save: Callable[..., None], seconds: list[float]) -> Callable[..., None]:
@@ -57,7 +58,7 @@ def train(rank: int, folder: Path, stage: int, layers: int, rounds: int) -> None
     keeper = CheckpointCallback(f"{folder}/run", every=1, keep_last=1, **RAM_ONLY)
     ours: list[float] = []
     theirs: list[float] = []
-    keeper._save = timed(keeper._save, ours)
+    Training._save = timed(Training._save, ours)
     trainer._save_checkpoint = timed(trainer._save_checkpoint, theirs)
     trainer.train(keeper.newest(trainer))
     if rank == 0:

@@ -33,7 +33,7 @@ from seeds import SEED
 from shared_memory import RAM_PARENT, reserved
 from threads import is_preparing_slots
 
-from tierkeep._job.checkpointer import driver
+from tierkeep._job.parts import parts_of
 from tierkeep._run import _atexit, _stop
 
 
@@ -135,7 +135,7 @@ def own_exit_code() -> None:
 def _silence_finalizers() -> None:
     """They warn of unsaved steps on whichever thread the garbage collector runs, at any time."""
     for ckpt in list(_atexit._open):
-        driver(ckpt).expect_unsaved_steps()
+        parts_of(ckpt).saver.expect_unsaved_steps()
 
 
 @pytest.fixture(scope="session", autouse=True)

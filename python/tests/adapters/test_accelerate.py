@@ -23,7 +23,7 @@ from same import fingerprint, same
 from torch import nn
 
 import tierkeep
-from tierkeep._job.checkpointer import driver
+from tierkeep._job.job import Job
 from tierkeep.accelerate import Keeper
 from tierkeep.accelerate._common import RankState
 from tierkeep.accelerate._keeper import _Count
@@ -398,17 +398,20 @@ def test_state_saved_by_rank_0_is_fetched_from_its_node(run: Path, world: int) -
 
     job = opened("a", world)
     for ckpt in job:
-        held = RankState(ckpt, {"model": nn.Linear(2, 2)}, {"own": torch.full((2,), ckpt.rank)})
-        assert held.fill(driver(ckpt).find()) is None
+        held = RankState(
+            ckpt, Job(ckpt), {"model": nn.Linear(2, 2)}, {"own": torch.full((2,), ckpt.rank)}
+        )
+        assert held.fill(held.job.find()) is None
         torch.nn.init.constant_(held.big["model"].weight, 5)
         ckpt.save(1, held.saved)
     for ckpt in job:
         ckpt.close()
     job = opened("b", 2)
-    driver(job[1]).reader = lambda: SimpleNamespace(choose_for=unreachable)
     for ckpt in job:
-        held = RankState(ckpt, {"model": nn.Linear(2, 2)}, {"own": torch.full((2,), 9)})
-        found = held.fill(driver(ckpt).find())
+        held = RankState(ckpt, Job(ckpt), {"model": nn.Linear(2, 2)}, {"own": torch.full((2,), 9)})
+        if ckpt.rank == 1:
+            held.job.reader = lambda: SimpleNamespace(choose_for=unreachable)
+        found = held.fill(held.job.find())
         assert found is not None and found.step == 1
         assert (held.big["model"].weight == 5).all()
         assert held.rest["own"].tolist() == [ckpt.rank if world == 2 else 0] * 2

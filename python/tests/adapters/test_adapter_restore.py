@@ -7,7 +7,7 @@ import uuid
 import torch
 
 import tierkeep
-from tierkeep._job.checkpointer import driver
+from tierkeep._job.job import Job
 from tierkeep.accelerate._common import RankState, named
 
 
@@ -20,8 +20,8 @@ def job(run, world, lr=0.1, exclude=None):
         model = torch.nn.Linear(2, 2)
         optimizer = torch.optim.SGD(model.parameters(), lr)
         rest = {"rng": tierkeep.Rng(), "books": {"id": uuid.uuid4().hex}}
-        held = RankState(ckpt, named([model], [optimizer], None), rest, ["books"])
-        if held.fill(driver(ckpt).find(), exclude) is None:
+        held = RankState(ckpt, Job(ckpt), named([model], [optimizer], None), rest, ["books"])
+        if held.fill(held.job.find(), exclude) is None:
             ckpt.save(1, held.saved)
         results.append((torch.rand(1).item(), optimizer.param_groups[0]["lr"]))
     for ckpt in ranks:
@@ -53,8 +53,10 @@ def test_all_ranks_apply_a_new_schedule_to_the_optimizer_that_the_first_has_save
             model = torch.nn.Linear(2, 2)
             optimizer = torch.optim.SGD(model.parameters(), lr)
             scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, length)
-            held = RankState(ckpt, named([model], [optimizer], None), {"scheduler": scheduler})
-            found = held.fill(driver(ckpt).find(), **how)
+            held = RankState(
+                ckpt, Job(ckpt), named([model], [optimizer], None), {"scheduler": scheduler}
+            )
+            found = held.fill(held.job.find(), **how)
             optimizer.step()
             scheduler.step()
             ckpt.save(found.step + 1 if found else 1, held.saved)

@@ -60,7 +60,7 @@ STATELESS = """
         trainer.train = lambda path: train(path)  # A script's own `train` could read files.
         keeper = run and CheckpointCallback(run)
         trainer.train(keeper and keeper.newest(trainer))
-        assert not keeper or keeper._subclass.are_needed == (make is adaptive_grpo), make
+        assert not keeper or keeper._start.subclass.are_needed == (make is adaptive_grpo), make
         return trainer.model.state_dict()
 
     for make in (sft, dpo, grpo, adaptive_grpo, sentences):

@@ -426,7 +426,7 @@ def test_node_that_sees_fewer_checkpoints_resumes_from_the_agreed_step(
     assert path is not None and path.endswith("/checkpoint-3")
     with pytest.raises(Killed):
         trainer.train(resume_from_checkpoint=path)
-    assert callback._begun_at == 3
+    assert callback._training._begun_at == 3
     # It has begun: what the run has now is not what that path says.
     with pytest.raises(tierkeep.InvalidError, match="once for each call of train"):
         trainer.train(resume_from_checkpoint=path)

@@ -13,7 +13,7 @@ import torch
 import tierkeep
 from tierkeep._base._advice import WayIn
 from tierkeep._job import arguments, edits
-from tierkeep._job.checkpointer import driver
+from tierkeep._job.parts import parts_of
 
 
 def described(world_size: int = 1, module: str = "trl.trainer", **values: Any) -> Any:
@@ -32,7 +32,7 @@ def logged(run, caplog, capsys) -> Any:
     def resume(before: Any, now: Any, is_finished: bool = True) -> str:
         caplog.clear()
         changed = arguments.changes(arguments.stored(before), now)
-        edits.report(driver(ckpt), 8, changed.values(), is_finished=is_finished)
+        edits.report(ckpt, 8, changed.values(), is_finished=is_finished)
         return "".join(caplog.messages) + capsys.readouterr().err
 
     with tierkeep.Checkpointer(run) as ckpt:
@@ -119,12 +119,12 @@ def test_messages_name_no_function_to_call(run: Path, caplog) -> None:
         return {"model": torch.nn.ParameterList([torch.full((4,), value)])}
 
     with tierkeep.Checkpointer(run, every=10) as ckpt:
-        driver(ckpt).advisor.way_in = WayIn.ATTACHED
+        parts_of(ckpt).session.advisor.way_in = WayIn.ATTACHED
         ckpt.save(1, state(1.0)).wait("disk")
         ckpt.save(2, state(float("nan")))
         ckpt.step(3, state(1.0))
     with tierkeep.Checkpointer(run) as ckpt:
-        driver(ckpt).advisor.way_in = WayIn.ATTACHED
+        parts_of(ckpt).session.advisor.way_in = WayIn.ATTACHED
         with pytest.raises(tierkeep.MismatchError) as raised:
             ckpt.restore({"other": torch.zeros(1)})
         ckpt.restore(state(1.0), rollback_to=0)

@@ -10,8 +10,8 @@ import pytest
 
 import tierkeep
 from tierkeep._job import decisions, job
-from tierkeep._job.checkpointer import driver
 from tierkeep._job.decisions import Origin
+from tierkeep._run import _stop
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ def test_exit_code_is_143_for_every_signal_but_ctrl_c():
 def test_steps_to_keep_are_saved_between_the_scheduled_ones(run, saves_in_a_later_hook):
     with tierkeep.Checkpointer(run, every=4, keep_every=10) as ckpt:
         ckpt.restore({"weight": 0})
-        training = job.Job(ckpt, driver(ckpt))
+        training = job.Job(ckpt)
         actions = {
             step: training.after_step(step, before=step - 1 if saves_in_a_later_hook else None)
             for step in range(1, 21)
@@ -138,7 +138,7 @@ def test_stop_of_a_loop_keeps_the_steps_of_a_second_checkpointer(run, tmp_path):
 
     with pytest.raises(SystemExit, match="143"):
         train()
-    job.train_again()
+    _stop.forget()
     assert train() == (5, 15)
 
 

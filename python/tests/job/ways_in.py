@@ -48,10 +48,9 @@ def report(weight):
     print("\\nWEIGHT", round(float(weight)), flush=True)
 """
 
-#: An adapter for a trainer that tierkeep does not know, as ARCHITECTURE.md describes it.
+#: An adapter for a trainer that tierkeep does not know, as the manual describes it.
 _OWN_ADAPTER = """
 import numpy, tierkeep
-from tierkeep._job.checkpointer import driver
 from tierkeep._job.decisions import Action
 from tierkeep._job.job import Job
 
@@ -60,12 +59,10 @@ if RANKS > 1:
     torch.distributed.init_process_group("gloo")
 state = {"weight": numpy.zeros(1)}
 with tierkeep.Checkpointer(RUN) as ckpt:
-    job = Job(ckpt, driver(ckpt))
+    job = Job(ckpt)
     restored = ckpt.restore(state, rollback_to=BACK)
     start = restored.step if restored else 0
-    job.report_finished(start) if start == TOTAL else job.report_start(start)
-    job.listen()
-    job.take_ctrl_c()
+    job.start(start, is_finished=start == TOTAL)
     for step in range(start + 1, TOTAL + 1):
         state["weight"] += in_step(step, state["weight"])
         if RANKS > 1:

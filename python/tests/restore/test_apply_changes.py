@@ -14,7 +14,7 @@ from torch.optim import lr_scheduler as lrs
 
 import tierkeep
 from tierkeep._base._advice import WayIn
-from tierkeep._job.checkpointer import driver
+from tierkeep._job.parts import parts_of
 from tierkeep._state import _script
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
@@ -240,7 +240,7 @@ def test_advice_under_tierkeep_run_names_the_flag(run, monkeypatch, capsys):
         patch.setattr(_script.Script, "beside", lambda _, state: state)
         start(run, job(0.1, cosine(4)), 1)
     with tierkeep.Checkpointer(run) as ckpt:
-        driver(ckpt).advisor.way_in = WayIn.ATTACHED
+        parts_of(ckpt).session.advisor.way_in = WayIn.ATTACHED
         ckpt.restore(job(0.2, cosine(4)))
     advice = "`tierkeep run --apply-changes`, or set TIERKEEP_APPLY_CHANGES=1"
     assert advice in capsys.readouterr().err

@@ -11,7 +11,7 @@ from polling import until, until_idle
 from processes import ended, python
 
 import tierkeep
-from tierkeep._job.checkpointer import driver
+from tierkeep._job.parts import parts_of
 
 STATE = {"w": np.zeros(4)}
 
@@ -77,7 +77,7 @@ with tierkeep.Checkpointer(f"file://{folder}/bucket/run", **how) as ckpt:
     until_idle(ckpt)
     library.stall(thread.encode(), text.encode())
     if thread == "tierkeep-prepare":
-        tierkeep._job.checkpointer.driver(ckpt).prepare({"w": np.zeros(1 << 20)})
+        Job(ckpt).adopt({"w": np.zeros(1 << 20)})
     else:
         ckpt.save(2, state)
     until(library.has_stalled, pause=0.002)
@@ -142,7 +142,7 @@ def test_waits_for_the_callback_of_an_event(run):
         ckpt.save(1, STATE)
         until_idle(ckpt)
         ckpt.on_event(callback)
-        driver(ckpt)._session.handle.report_init("an event")
+        parts_of(ckpt).session.handle.report_init("an event")
         until_busy_with(ckpt, "an event has not been delivered")
         released.set()
         until_idle(ckpt)

@@ -20,7 +20,7 @@ from lab_jobs import needs_lab
 from polling import until, until_idle
 
 import tierkeep
-from tierkeep._job.checkpointer import driver
+from tierkeep._job.parts import parts_of
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ def test_the_only_slot_keeps_a_step_that_is_saved_again(
         if is_repaired:
             away.rename(drive)
         for ckpt in ranks:
-            driver(ckpt).replace(step)
+            parts_of(ckpt).saver.second_saves.replace(step)
         refusal = pytest.raises(tierkeep.TierkeepError, match="the only slot holds step 2")
         with contextlib.nullcontext() if is_repaired else refusal:
             ranks[1].save(step, {"w": numpy.zeros(1)}).wait("ram", scope="shard")
@@ -144,7 +144,7 @@ RANK = """
 import os, pathlib, shutil, sys
 import numpy
 import tierkeep
-from tierkeep._job.checkpointer import driver
+from tierkeep._job.parts import parts_of
 
 run, agent, rank, world = sys.argv[1:]
 ckpt = tierkeep.Checkpointer(run, agent=agent, rank=int(rank), world_size=int(world), slots=1)
@@ -185,7 +185,7 @@ except tierkeep.TierkeepError:
     blocker.unlink()
 for file in first.glob("*/rank-*") if FETCHES else ():
     file.unlink()
-driver(ckpt).replace(2)
+parts_of(ckpt).saver.second_saves.replace(2)
 ckpt.save(2, state).wait("disk", 60)
 ckpt.close()
 """

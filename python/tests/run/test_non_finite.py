@@ -14,7 +14,7 @@ import processes
 import pytest
 
 import tierkeep
-from tierkeep._job.checkpointer import driver
+from tierkeep._job.parts import parts_of
 
 
 class DivergedError(Exception):
@@ -178,8 +178,8 @@ def test_new_machines_learn_of_the_failures_from_the_bucket(run, tmp_path):
 def test_job_with_an_agent_goes_back(run, agent):
     assert [job(run, nan=6), crash(run)] == [0, 6]
     with tierkeep.Checkpointer(run) as ckpt:
-        assert driver(ckpt).find().step == 4
-        assert driver(ckpt).abandoned_non_finite() == (6, 1)
+        assert parts_of(ckpt).restorer.find().step == 4
+        assert parts_of(ckpt).session.handle.abandoned_non_finite() == (6, 1)
 
 
 #: Only the last rank has the bad value. There is no `with` block, as in MaxText.

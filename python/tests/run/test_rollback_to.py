@@ -12,7 +12,7 @@ import pytest
 import torch
 
 import tierkeep
-from tierkeep._job.checkpointer import driver
+from tierkeep._job.parts import parts_of
 
 
 def job(run: object, total: int, to: Any = None, lr: float = 1.0, **options: Any) -> Any:
@@ -83,7 +83,7 @@ def test_other_start_in_between_does_not_repeat_the_request(run: Path, how: str)
         if how == "fresh":
             ckpt.restore(state)
         elif how == "adapter":
-            driver(ckpt).find()
+            parts_of(ckpt).restorer.find()
         elif not is_fresh:
             ckpt.restore(state, step=1, rollback=True)
         if how != "no record":

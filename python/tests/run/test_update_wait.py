@@ -194,7 +194,7 @@ RANKS = """
     import contextlib, itertools, signal, sys, time, torch, torch.distributed as dist, tierkeep
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
-    from tierkeep._job import job
+    from tierkeep._run import _stop
 
     dist.init_process_group("gloo")
     rank = dist.get_rank()
@@ -231,7 +231,7 @@ RANKS = """
                     optimizer.zero_grad()
                 if (step, rank) == (9, 1):
                     signal.raise_signal(signal.SIGTERM)
-        job.train_again()
+        _stop.forget()
         dist.barrier()
         found = tierkeep.steps(run)
         assert step == tierkeep.latest_step(run), (number, step, found)

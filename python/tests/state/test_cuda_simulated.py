@@ -21,7 +21,7 @@ from same import fingerprint
 
 import tierkeep
 import tierkeep.torch
-from tierkeep._job.checkpointer import driver
+from tierkeep._job.parts import parts_of
 from tierkeep._restore import _direct, _upload
 from tierkeep._restore._builder import collector_paused
 from tierkeep._state import _copy_check
@@ -503,7 +503,7 @@ def test_preparations_for_a_save_begin_after_the_queued_training(run: Path, cuda
     with tierkeep.Checkpointer(run, every="auto") as ckpt:
         ckpt.restore(state)
         cuda.current_stream().launch(lambda: done.append(time.sleep(0.1)))
-        driver(ckpt).begin_stall()
+        parts_of(ckpt).saver.begin_stall()
         assert done
 
 

@@ -51,7 +51,10 @@ def until_idle(*ranks: Checkpointer, within: float = _LIMIT) -> None:
         InvalidError: a rank has an agent.
     """
     # Some labs use `until` without tierkeep, or with an old release.
-    from tierkeep._job.checkpointer import driver
+    from tierkeep import DeadlineError
+    from tierkeep._job.parts import parts_of
 
     for ckpt in ranks:
-        driver(ckpt).wait_until_idle(within)
+        handle = parts_of(ckpt).session.opened
+        if handle is not None and (busy := handle.wait_until_idle(within)) is not None:
+            raise DeadlineError(f"rank {ckpt.rank} is not idle after {within} s: {busy}")

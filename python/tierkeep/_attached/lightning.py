@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tierkeep._base._advice import WayIn
-from tierkeep._job import job, launcher
+from tierkeep._job import launcher
 from tierkeep.lightning import CheckpointCallback, _compat
 from tierkeep.lightning._results import ResultsCallback, beside_own
 
@@ -17,17 +17,15 @@ _is_tuned = False
 class AttachedCallback(ResultsCallback):
     """The callback that `tierkeep run` adds."""
 
-    _is_attached = True
     _way_in = WayIn.ATTACHED
 
     def __init__(self, model: Any) -> None:
         super().__init__(**launcher.options(model), rollback_to=launcher.rollback_to())
-        self._has_tuner = _is_tuned
+        self._earlier.has_tuner = _is_tuned
 
     def exit_if_stopped(self) -> None:
         """After `fit`: the script would take a stopped job's model for finished."""
-        if self.stopped:
-            job.exit_with(self._exit_code)
+        self._stop.exit_if_so()
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         launcher.begin()  # With `ddp_spawn`, this is another process.

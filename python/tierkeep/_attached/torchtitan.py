@@ -20,15 +20,12 @@ from typing import Any
 
 import torch
 
-from tierkeep._base import _advice
-from tierkeep._job import launcher
-from tierkeep._job.checkpointer import driver
+from tierkeep._job import edits, launcher
 from tierkeep._job.managers import base, plan, run
 from tierkeep._job.managers.entries import fill_entries
 from tierkeep._job.patches import replaced
 from tierkeep._run import _new_settings
 from tierkeep._state import _pickles
-from tierkeep._state._script import split_record
 from tierkeep._tierkeep import Found
 from tierkeep.errors import InvalidError
 
@@ -153,7 +150,7 @@ def _save(
     manager = _attached(theirs)
     if manager is None or (opened := run.of(manager)) is None:
         return native()
-    state = functools.partial(_state, theirs.states, driver(opened.ckpt).allow_pickle)
+    state = functools.partial(_state, theirs.states, opened.job.facts.allow_pickle)
     if curr_step == 0:  # A seed checkpoint has only the model.
         run.note_load(manager, 0)
         return native()
@@ -234,17 +231,15 @@ def _load(theirs: Any, original: Callable[..., Any], step: int = -1) -> Any:
     manager = _attached(theirs)
     if manager is None or (opened := run.of(manager)) is None:
         return original(theirs, step)
-    edits, newest = driver(opened.ckpt).new_settings, opened.found(manager)
+    newest = opened.found(manager)
     tuned = {
         "optimizer": list(getattr(theirs.states.get("optimizer"), "optimizers", ())),
         "lr_scheduler": list(getattr(theirs.states.get("lr_scheduler"), "schedulers", ())),
     }
-    edits.look(tuned)
+    edits.before_native_load(opened.job, tuned)
     result = _load_step(theirs, original, step, manager, opened)
-    record = None if newest is None else split_record(newest.tree)[1]
-    if result and record is not None:
-        with _advice.without_arguments():
-            edits.restored(tuned, record.settings(), applies=_new_settings.requested(None))
+    if result and newest is not None and edits.record_of(opened.job, newest) is not None:
+        edits.after_native_load(opened.job, tuned, newest, _new_settings.requested(None))
     return result
 
 
@@ -280,8 +275,8 @@ def _is_native(theirs: Any, step: int) -> bool:
 
 @torch.no_grad()
 def _fill(opened: run.Run, found: Found, entries: Mapping[str, Any]) -> None:
-    allowed = driver(opened.ckpt).allow_pickle
-    state = fill_entries(driver(opened.ckpt), found, _state(entries, allowed), cast=True)
+    allowed = opened.job.facts.allow_pickle
+    state = fill_entries(opened.job, found, _state(entries, allowed), cast=True)
     for name, entry in entries.items():
         values = _decoded(state[name], allowed)
         _check_nested_pickles(values, allowed)

@@ -9,9 +9,7 @@ from typing import Any
 
 from tierkeep._base._advice import WayIn
 from tierkeep._base._notes import add_note
-from tierkeep._job import job, launcher
-from tierkeep._job.checkpointer import driver
-from tierkeep._state._script import split_record
+from tierkeep._job import edits, launcher
 from tierkeep._tierkeep import Found
 from tierkeep.errors import InvalidError
 from tierkeep.transformers._callback import CheckpointCallback
@@ -22,8 +20,6 @@ from tierkeep.transformers._results import ResultsCallback, beside_own
 class AttachedCallback(ResultsCallback):
     """The callback that `tierkeep run` adds."""
 
-    _train_gets_path = False  # It is attached to `Trainer.train`, below any subclass.
-    _is_attached = True
     _way_in = WayIn.ATTACHED
 
     def __init__(self, trainer: Any) -> None:
@@ -32,41 +28,35 @@ class AttachedCallback(ResultsCallback):
     def resume_path(self, trainer: Any, requested: Any) -> Any:
         """What replaces the script's `resume_from_checkpoint`."""
         # Unless the script resumes from them, those checkpoints may be another experiment's.
-        self._uses_output_dir = bool(requested)
-        named = self._named = None if _wants_newest(trainer, requested) else os.fspath(requested)
+        named = None if _wants_newest(trainer, requested) else os.fspath(requested)
+        self._own_steps = bool(requested), named
         path = self.newest(trainer, rollback_to=launcher.rollback_to())
-        assert self.ckpt is not None
-        run = driver(self.ckpt)
+        job, found = self._start.job, self._start.found
         origin = path and f"step {step_of(path)}"
-        if named is not None:
+        if named is not None and found is not None:
+            self._skip(trainer, named, path, found)
+        elif named is not None:
             # Tools name the last folder in `output_dir` by themselves.
-            is_abandoned = run.goes_back and (path is not None or _is_own(trainer, named))
-            if self._found is None and not is_abandoned:
-                path = requested
-                origin = named
-            if self._found is None:
-                run.sources.begin_with(named)
-            else:
-                self._skip(trainer, named, path, self._found)
+            if not (job.facts.goes_back and (path is not None or _is_own(trainer, named))):
+                path, origin = requested, named
+            edits.begin_with(job, named)
         if trainer.is_world_process_zero():
             launcher.announce(type(trainer).__name__, origin)
         return path
 
     def _skip(self, trainer: Any, named: str, path: str | None, found: Found) -> None:
         """Raises if the script asks for another checkpoint than `path`, for the first time."""
-        assert self.ckpt is not None
-        run = driver(self.ckpt)
+        job = self._start.job
 
         def is_newest() -> bool:
             is_own = _is_own(trainer, named)
-            if (is_own and run.goes_back) or named == path:
+            if (is_own and job.facts.goes_back) or named == path:
                 return True
-            beside = OwnCheckpoints(str(Path(named).parent), self._open["destination"])
+            beside = OwnCheckpoints(str(Path(named).parent), self._start.destination)
             return beside.is_newest(named, found.step, is_in_output_dir=is_own)
 
-        record = split_record(found.tree)[1]
         try:
-            run.sources.skip("resume_from_checkpoint", named, found.step, record, is_newest)
+            edits.skip_source(job, "resume_from_checkpoint", named, found, is_newest)
         except InvalidError as error:
             if 0 < (step := step_of(named) or 0) < found.step:
                 add_note(error, f"To go back to it, use `tierkeep run --rollback-to {step}`")
@@ -74,8 +64,7 @@ class AttachedCallback(ResultsCallback):
 
     def exit_if_stopped(self) -> None:
         """After `train`: the tool would take a stopped job's model for finished."""
-        if self.stopped:
-            job.exit_with(self._exit_code)
+        self._stop.exit_if_so()
 
 
 def _is_own(trainer: Any, path: str) -> bool:

@@ -29,7 +29,7 @@ import torch
 
 from tierkeep._job import fields
 from tierkeep._job.edits import Change, Effect
-from tierkeep._run._driver import Driver
+from tierkeep._job.parts import HasParts, parts_of
 from tierkeep._state._script import Inputs
 
 _PREFIX = "argument "
@@ -129,9 +129,9 @@ def changes(saved: Inputs | None, live: Arguments) -> dict[str, Change]:
     return found
 
 
-def agreed_changes(run: Driver, saved: Inputs | None, live: Arguments) -> list[Change]:
+def agreed_changes(job: HasParts, saved: Inputs | None, live: Arguments) -> list[Change]:
     """The `changes` of the first rank, because an argument may depend on the rank."""
-    decided = run.decide(None, lambda _: changes(saved, live))
+    decided = parts_of(job).session.decide(None, lambda _: changes(saved, live))
     return [Change(text, Effect(effect)) for text, effect in decided.values()]
 
 

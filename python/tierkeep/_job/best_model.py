@@ -20,7 +20,8 @@ from typing import Any
 from tierkeep._base.settings._checks import setting
 from tierkeep._base.settings._retention import Default
 from tierkeep._job import carried_files
-from tierkeep._job.checkpointer import Checkpointer, driver
+from tierkeep._job.checkpointer import Checkpointer
+from tierkeep._job.parts import parts_of
 from tierkeep._state._markers import BEST_FILES
 from tierkeep.errors import TierkeepError
 
@@ -43,7 +44,7 @@ def open_run(options: Mapping[str, Any], metric: str | None, mode: str) -> Check
         return Checkpointer(**options)
     best: dict[str, Any] = {"keep_best": Default(1), "metric": metric, "mode": mode}
     ckpt = Checkpointer(**{**options, **best})
-    driver(ckpt).best.may_be_misspelt = False
+    parts_of(ckpt).saver.best.may_be_misspelt = False
     return ckpt
 
 
@@ -115,7 +116,7 @@ class BestModels:
         """Writes a model to `path`, if its step contains the files themselves."""
         if (step := self.steps.get(name)) is None:
             return False
-        found = driver(self._ckpt).reader().choose_for(0, step, None)
+        found = parts_of(self._ckpt).session.handle.reader().choose_for(0, step, None)
         files = carried_files.saved(found, BEST_FILES, name)
         carried_files.write(path, files)
         return bool(files)

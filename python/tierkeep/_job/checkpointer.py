@@ -15,7 +15,6 @@ from collections.abc import Iterable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
-from tierkeep._base._advice import WayIn
 from tierkeep._base._facts import Restored, StepInfo
 from tierkeep._base._notes import add_note
 from tierkeep._base.settings import _agent, _ignored
@@ -41,7 +40,6 @@ from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._rename import Rename
 from tierkeep._restore._request import Request
 from tierkeep._run import _atexit, _new_settings, _rollback
-from tierkeep._run._driver import Driver
 from tierkeep._run._events import Callback
 from tierkeep._run._optimizer_guard import FENCE_SECONDS
 from tierkeep._run._policy import Policy
@@ -395,7 +393,6 @@ class Checkpointer:
         self._restorer = Restorer(session, self._saves, fresh, origin, old, resume_step)
         self._saver = Saver(session, self._restorer, self._saves, policy, self._publisher)
         self._parts = Parts(session, self._restorer, self._saver)
-        self._driver = Driver(session, self._restorer, self._saver)
         session.callbacks.append(disk_failures(weakref.ref(self._saves)))
         _atexit.remember(self, session, self._saver)
 
@@ -527,8 +524,7 @@ class Checkpointer:
             accumulate = at_least_one("accumulate", accumulate)
             if data is None:
                 raise InvalidError("accumulate is a number of batches for each step: add data=")
-        self._session.advisor.way_in = WayIn.LOOP
-        return Loop(self, self._driver, state, limit, data, accumulate, restore)
+        return Loop(self, state, limit, data, accumulate, restore)
 
     # -- reading -------------------------------------------------------------------------------
 
@@ -1008,8 +1004,3 @@ class Checkpointer:
             self._saver.abort()
             return
         self.close()
-
-
-def driver(ckpt: Checkpointer) -> Driver:
-    """The interface of `ckpt` for adapters. It is a function to keep it out of the public API."""
-    return ckpt._driver  # noqa: SLF001

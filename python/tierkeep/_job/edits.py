@@ -6,13 +6,21 @@ settings, so it fails.
 
 from __future__ import annotations
 
+import atexit
 import enum
+import functools
 import logging
-from collections.abc import Iterable
-from typing import NamedTuple
+import sys
+from collections.abc import Callable, Collection, Iterable
+from typing import Any, NamedTuple
 
 from tierkeep._base import _advice, _status
-from tierkeep._run._driver import Driver
+from tierkeep._base._facts import Restored
+from tierkeep._job.decisions import is_success
+from tierkeep._job.parts import HasParts, parts_of
+from tierkeep._run import _stop
+from tierkeep._state._script import Record, split_record
+from tierkeep._tierkeep import Found, fail_at_exit
 from tierkeep.errors import MismatchError
 
 logger = logging.getLogger("tierkeep")
@@ -39,15 +47,16 @@ class Change(NamedTuple):
     effect: Effect
 
 
-def report(run: Driver, step: int, changed: Iterable[Change] = (), *, is_finished: bool) -> None:
+def report(job: HasParts, step: int, changed: Iterable[Change] = (), *, is_finished: bool) -> None:
     """Call it after the restore of `step`, which has found the edits of optimizers and schedulers.
     `changed` has the other settings.
 
     Raises:
         MismatchError: no step is left, and a change is known to affect the weights.
     """
+    run, restorer, saver = parts_of(job)
     if is_finished:
-        named = [*changed, *(Change(text, Effect.TRAINING) for text in run.new_settings.edits)]
+        named = [*changed, *(Change(text, Effect.TRAINING) for text in restorer.new_settings.edits)]
     else:
         named = [it for it in changed if it.effect is not Effect.INCIDENTAL]
     if not named:
@@ -60,18 +69,112 @@ def report(run: Driver, step: int, changed: Iterable[Change] = (), *, is_finishe
         return
     text += (
         f". No step is left to train in {run.name}, so the only result is the old model. For a new "
-        f"experiment, {new_run(run)}"
+        f"experiment, {new_run(job)}"
     )
-    if Effect.TRAINING in effects and run.checks_experiment:
+    if Effect.TRAINING in effects and saver.checks_state:
         raise MismatchError(f"{text}. To get the old model, set TIERKEEP_CHECK_STATE=0", texts)
     if run.rank == 0:
         logger.warning("%s", text)
 
 
-def new_run(run: Driver) -> str:
-    """How the user of `run` trains from step 0."""
-    with run.advisor.applied():
-        return _advice.new_run(run.advisor.used)
+def new_run(job: HasParts) -> str:
+    """How the job's user trains from step 0."""
+    advisor = parts_of(job).session.advisor
+    with advisor.applied():
+        return _advice.new_run(advisor.used)
+
+
+class Untrained:
+    """`report` for a script with its own loop, which shows only at its end that it was finished."""
+
+    def __init__(self, job: HasParts) -> None:
+        self._job = job
+        self._resumed: int | None = None
+
+    def resumed(self, step: int) -> None:
+        """Call it after the restore."""
+        self._resumed = step
+        if parts_of(self._job).restorer.new_settings.edits:
+            atexit.register(self._at_exit)
+
+    def take(self) -> Callable[[], None]:
+        """Call it before the job closes. The result reports, once."""
+        atexit.unregister(self._at_exit)
+        restorer = parts_of(self._job).restorer
+        step, resumed, self._resumed = restorer.newest_step, self._resumed, None
+        has_trained = resumed != step or restorer.left_out.gradients.updates()
+        is_finished = not (has_trained or _stop.is_requested())
+        return functools.partial(report, self._job, step, is_finished=is_finished)
+
+    def _at_exit(self) -> None:
+        """For a script that never closes."""
+        if parts_of(self._job).session.is_usable and is_success(getattr(sys, "last_value", None)):
+            try:
+                self.take()()
+            except MismatchError as error:
+                logger.error("%s", error)
+                fail_at_exit()
+
+
+def record_of(job: HasParts, resumed: Found | Restored | None) -> Record | None:
+    """What the result of `find`, or else the last restored checkpoint, records about its script."""
+    if isinstance(resumed, Found):
+        return split_record(resumed.tree)[1]
+    return parts_of(job).restorer.script.saved_record
+
+
+def begin_with(job: HasParts, path: str) -> None:
+    """The framework loads `path`, which the script has named, because the run has no checkpoint."""
+    parts_of(job).restorer.sources.begin_with(path)
+
+
+def skip_source(
+    job: HasParts, option: str, path: str, resumed: Found | Restored, is_newest: Callable[[], bool]
+) -> None:
+    """The job resumes from the run, and not from `path`. See `Sources.skip`."""
+    record = record_of(job, resumed)
+    parts_of(job).restorer.sources.skip(option, path, resumed.step, record, is_newest)
+
+
+def expect(job: HasParts, *, is_tuned: bool, adds_groups: bool) -> None:
+    """Names what the framework changes by itself: the learning rates, or parameter groups."""
+    restorer = parts_of(job).restorer
+    restorer.new_settings.is_tuned, restorer.trainable.adds_groups = is_tuned, adds_groups
+
+
+def continue_in_memory(job: HasParts, state: Any, trained: Iterable[Any]) -> None:
+    """In place of a restore, for a state that is ahead of the run. `trained` are its modules and
+    optimizers.
+    """
+    restorer = parts_of(job).restorer
+    restorer.new_settings.look(state)
+    restorer.trainable.look(state, is_new_run=True)
+    restorer.left_out.gradients.watch(trained)
+
+
+def end_setup(job: HasParts) -> None:
+    """From now on, the training and not the script's set-up freezes and unfreezes parameters."""
+    parts_of(job).restorer.trainable.end_setup()
+
+
+def before_native_load(job: HasParts, state: Any) -> None:
+    """Notes the script's settings of the optimizers and schedulers that the framework will load."""
+    parts_of(job).restorer.new_settings.look(state)
+
+
+def after_native_load(
+    job: HasParts,
+    state: Any,
+    found: Found | None,
+    applies: bool | None,
+    constants: Collection[str] = (),
+) -> None:
+    """Applies the script's edits since `found` was saved. See `NewSettings.restored`."""
+    record = None if found is None else record_of(job, found)
+    with _advice.without_arguments():
+        parts_of(job).restorer.new_settings.restored(
+            state, record.settings() if record else {}, applies=applies, constants=constants
+        )
 
 
 def with_limit(earlier: Iterable[str], limit: str) -> list[str]:

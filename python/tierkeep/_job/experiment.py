@@ -7,8 +7,8 @@ from typing import Any
 
 from tierkeep._job import arguments, edits, inputs
 from tierkeep._job.arguments import Arguments
-from tierkeep._run._driver import Driver
-from tierkeep._state._script import Record
+from tierkeep._job.parts import HasParts, parts_of
+from tierkeep._tierkeep import Found
 
 #: With one of these arguments of `restore`, the script expects the model to differ.
 _OF_CHANGED_MODEL = ("rename", "grow", "exclude")
@@ -33,30 +33,32 @@ class Experiment:
         self._of_data = self._of_data or {inputs.DATA: inputs.of_data(data)}
 
     def compare(
-        self, run: Driver, record: Record | None, limit: object, how: Mapping[str, Any]
+        self, job: HasParts, limit: object, how: Mapping[str, Any], found: Found | None = None
     ) -> None:
-        """Raises if `record` is of another experiment (`inputs.check`). All ranks call this.
+        """Raises if the checkpoint is of another experiment (`inputs.check`). All ranks call this.
 
         Args:
             limit: the job's numbers of steps and epochs.
             how: the script's arguments for `restore`.
+            found: the checkpoint, unless the job has restored it already.
         """
+        restorer, record = parts_of(job).restorer, edits.record_of(job, found)
         saved = record.inputs if record else None
         is_expected = any(map(how.get, _OF_CHANGED_MODEL)) or how.get("strict", True) is not True
         of_model = dict(self._of_model)
         if is_expected:
             del of_model[inputs.MODEL]
-        self._changed = inputs.check(run, record, of_model | self._of_data)
-        if self.is_first and run.newest_step:
-            self._changed += arguments.agreed_changes(run, saved, self.arguments)
+        self._changed = inputs.check(job, record, of_model | self._of_data)
+        if self.is_first and restorer.newest_step:
+            self._changed += arguments.agreed_changes(job, saved, self.arguments)
         earlier = (saved or {}).get(edits.LIMITS)
         self._may_have_later_stage = edits.is_earlier_stage(earlier, str(limit))
         self._limits = edits.with_limit([*(earlier or ()), *self._limits], str(limit))
         described = self._of_model | self._of_data | arguments.stored(self.arguments)
-        run.script.record_inputs(described | {edits.LIMITS: self._limits})
+        restorer.script.record_inputs(described | {edits.LIMITS: self._limits})
 
-    def report(self, run: Driver, step: int, *, is_finished: bool, is_beyond_limit: bool) -> None:
+    def report(self, job: HasParts, step: int, *, is_finished: bool, is_beyond_limit: bool) -> None:
         """After `compare` and the restore. See `edits.report`."""
         self.is_first = False
         is_stage = is_beyond_limit and self._may_have_later_stage
-        edits.report(run, step, self._changed, is_finished=is_finished and not is_stage)
+        edits.report(job, step, self._changed, is_finished=is_finished and not is_stage)

@@ -18,7 +18,7 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from tierkeep._base._advice import WayIn
 from tierkeep._job import edits
-from tierkeep._run._driver import Driver
+from tierkeep._job.parts import HasParts, parts_of
 from tierkeep._state._script import Inputs, Record
 from tierkeep.errors import MismatchError
 
@@ -86,7 +86,7 @@ def of_data(data: Any) -> list[str]:
     return [f"{size} with checksum {checksum}" if checksum else size]
 
 
-def check(run: Driver, record: Record | None, live: Inputs) -> list[edits.Change]:
+def check(job: HasParts, record: Record | None, live: Inputs) -> list[edits.Change]:
     """Raises if an input has none of the descriptions that the checkpoint has for it.
 
     With a callback in the script, other data is only a changed setting, which this returns. An
@@ -95,6 +95,7 @@ def check(run: Driver, record: Record | None, live: Inputs) -> list[edits.Change
     changed: list[edits.Change] = []
     if record is None or record.inputs is None:
         return changed
+    run, _, saver = parts_of(job)
     # A script may give each rank its own part of the data.
     is_resized = record.world_size != run.world_size or record.rank != run.rank
     for kind, now in live.items():
@@ -110,9 +111,9 @@ def check(run: Driver, record: Record | None, live: Inputs) -> list[edits.Change
             effect = edits.Effect.INCIDENTAL if is_resized else edits.Effect.TRAINING
             changed.append(edits.Change(f"the {DATA} ({before[0]} -> {now[0]})", effect))
             continue
-        elif run.checks_experiment and not (is_resized and kind == DATA):
+        elif saver.checks_state and not (is_resized and kind == DATA):
             raise MismatchError(
-                f"{change}. For a new experiment, {edits.new_run(run)}. To resume anyway, as after "
+                f"{change}. For a new experiment, {edits.new_run(job)}. To resume anyway, as after "
                 "a shuffle without a seed, set TIERKEEP_CHECK_STATE=0"
             )
         logger.warning("%s", change)

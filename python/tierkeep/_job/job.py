@@ -1,18 +1,17 @@
-"""`Job`: one start of a training job, from its first step to its exit.
+"""`Job`: one start of a training job, from the choice of its checkpoint to its exit.
 
-An adapter translates its framework's hooks into these calls, and saves if the action is to save:
+It is all that an integration uses beside the public methods of its `Checkpointer`. The integration
+translates its framework's hooks into these calls (docs/contributing/integrations.md):
 
-    job = Job(ckpt, driver(ckpt))
-    ...                                   # restore, with `begin` if there are native steps
-    job.report_start(step)
-    job.listen()
-    job.take_ctrl_c()
+    job = Job(ckpt)
+    ...                                   # ckpt.restore, or `find` and `fill`
+    job.start(step)
     for each step:
         action = job.after_step(step)
         if action is not Action.CONTINUE:
             ckpt.save(step, state)
         if action is Action.SAVE_AND_STOP:
-            job.stop(step)                # or let the framework's loop end, and call `end`
+            job.stop(step)                # or let the framework's loop return, and call `end`
 
 # Invariants
 
@@ -20,168 +19,202 @@ An adapter translates its framework's hooks into these calls, and saves if the a
 - When the run goes back, the framework's later steps are abandoned with ours.
 - A stopped job never looks finished: it exits with the code of a signal, unless the script has
   shown that it knows of the stop (`unfinished.py`).
-- Ctrl-C is a stop signal only from `take_ctrl_c` until `release_ctrl_c` or the end of the job.
+- Ctrl-C is a stop signal only from `start` until the end of the job.
 """
 
 from __future__ import annotations
 
-import contextlib
 import signal
 import sys
-import threading
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, NoReturn, Protocol
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, NamedTuple, NoReturn, Protocol
 
-from tierkeep._cluster.ranks import group
+from tierkeep._base._advice import WayIn
+from tierkeep._base._facts import Restored
 from tierkeep._job import decisions, unfinished
 from tierkeep._job.decisions import Action, Origin
+from tierkeep._job.finder import Finder
 from tierkeep._job.native import NativeRecord, NativeSteps, RollbackPoint, Start
-from tierkeep._run import _stop
-from tierkeep._run._driver import Driver
-from tierkeep._run._rollback import Rollback
+from tierkeep._job.parts import HasParts
+from tierkeep._job.unfinished import Stop, Unfinished
+from tierkeep._restore._inference import outside_inference_mode
+from tierkeep._restore._request import Request
+from tierkeep._run import _rollback, _stop
+from tierkeep._run._restorer import Tuned
+from tierkeep._state._missing import Framework
+from tierkeep._tierkeep import Found
 
-#: The exit code of a job that SIGTERM has stopped.
-TERMINATED = decisions.exit_code(signal.SIGTERM)
-#: The same for Ctrl-C.
-INTERRUPTED = decisions.exit_code(signal.SIGINT)
 
+class Saves(HasParts, Protocol):
+    """The members of `Checkpointer` that a job uses."""
 
-class Saves(Protocol):
-    """The public members of `Checkpointer` that a job uses."""
-
-    @property
-    def rank(self) -> int: ...
-    @property
-    def world_size(self) -> int: ...
     def wait_all(self) -> None: ...
     def close(self) -> None: ...
 
 
-class Job:
+class Facts(NamedTuple):
+    """What is known about a job at one moment."""
+
+    #: The run's URL or directory.
+    run: str
+    init_from: str | None
+    allow_pickle: set[str]
+    #: Whether the last `find` has carried out its `rollback_to`.
+    goes_back: bool
+    has_saved: bool
+    #: Whether this process has received a stop signal. Other ranks may not know yet.
+    has_signal: bool
+
+
+class Job(Finder):
     """Create it before the restore, on all ranks.
 
     Args:
-        has_default_signals: the Checkpointer's `stop_signals` are the adapter's choice and not the
-            script's, so Ctrl-C may be added to them.
-        is_own_loop: the script decides when to restore and to close, so these calls go on
-            reporting what this start does.
+        way_in: messages suggest fixes in the form that its users can apply.
+        framework: how the warning about objects that the state lacks treats this framework.
+        stop: gets the outcome, for a callback that outlives the job.
+        is_own_loop: the script decides when to restore and to close, so there is no `start`. It may
+            handle a stop itself, by calling `stop_requested`.
     """
 
     def __init__(
         self,
         ckpt: Saves,
-        driver: Driver,
+        way_in: WayIn = WayIn.RESTORE,
         *,
-        has_default_signals: bool = False,
+        framework: Framework | None = None,
+        stop: Stop | None = None,
         is_own_loop: bool = False,
     ) -> None:
+        super().__init__(ckpt)
         self._ckpt = ckpt
-        self._driver = driver
-        self._has_default_signals = has_default_signals
-        self._status = driver.status
-        if not is_own_loop:
-            self._status.leave_to_job()
-        #: The stop signal at the time of `end`. Closing forgets a Ctrl-C.
-        self._received: int | None = None
-        self._ctrl_c: contextlib.ExitStack | None = None
-        #: Our handler of SIGTERM, if the framework is going to replace it.
-        self._sigterm: Any = None
+        self._stop, self._is_own_loop = stop or Stop(), is_own_loop
+        self._stop.forget()
+        self._session.advisor.way_in = way_in
+        self._restorer.missing.framework = framework
+        self._saver.listener.are_defaults = way_in is WayIn.ATTACHED
+        if is_own_loop:
+            self._saver.listener.expect_ctrl_c()
+        else:
+            self._session.status.leave_to_job()
+        #: Installs patches and hooks, and undoes them when the Checkpointer closes.
+        self.changes = self._session.changes
+        #: Collects a report from each rank, and gives all ranks the same answer.
+        self.decide = self._session.decide
+
+    @property
+    def facts(self) -> Facts:
+        """Reading them changes nothing, and waits for no other rank."""
+        session, restorer = self._session, self._restorer
+        given = session.name, restorer.init_from, session.allow_pickle
+        return Facts(*given, restorer.goes_back, restorer.script.has_saved, _stop.is_requested())
 
     # -- the beginning -----------------------------------------------------------------------
 
-    def begin(
+    def choose(
         self,
-        ours: int | None,
+        found: Found | None,
         native: NativeSteps,
         *,
-        request: Rollback | None = None,
+        request: _rollback.Rollback | None = None,
         starts_over: bool = False,
         record: NativeRecord | None = None,
     ) -> Start:
-        """Chooses between our step and the framework's. All ranks call this after `Driver.find`.
+        """Chooses between the result of `find` and the framework's own newest checkpoint. All ranks
+        call this.
 
         Args:
-            ours: the step that `find` has returned.
             request: the `rollback_to` that `find` was given.
             starts_over: the script has asked for `fresh=True` or `rollback=True`.
         """
+        ours = None if found is None else found.step
 
         def follow_run(_: object) -> list[int] | None:
-            if self._ckpt.rank != 0:  # Without a process group, each rank judges by itself.
+            if self._session.rank != 0:  # Without a process group, each rank judges by itself.
                 return None
             back = self._rollback_point(ours or 0, request, starts_over)
             return None if back is None else native.abandon_after(back)
 
-        left: list[int] | None = self._driver.decide(None, follow_run)
+        left: list[int] | None = self.decide(None, follow_run)
         is_native, needs_native, earlier = record or NativeRecord()
         abandoned = {*earlier, *(left or ())}
         newest = native.newest(has_changed=left is not None)
 
-        def choose(reports: list[int | None]) -> tuple[str, int]:
+        def judge(reports: list[int | None]) -> tuple[str, int]:
             origin = decisions.origin(ours, reports, is_native, needs_native, abandoned)
             steps = [ours] if origin is Origin.OURS else reports
             return origin.name, min(step or 0 for step in steps)
 
-        name, step = self._driver.decide(lambda: newest, choose)
+        name, step = self.decide(lambda: newest, judge)
         return Start(Origin[name], step, left)
 
     def _rollback_point(
-        self, step: int, request: Rollback | None, starts_over: bool
+        self, step: int, request: _rollback.Rollback | None, starts_over: bool
     ) -> RollbackPoint | None:
-        if request is not None and self._driver.goes_back:
+        if request is not None and self._restorer.goes_back:
             return RollbackPoint(request.step, str(request))
         if starts_over:
             return RollbackPoint(step, None)
-        left = self._driver.abandoned_non_finite()
+        left = self._session.handle.abandoned_non_finite()
         return None if left is None else RollbackPoint(step, f"non-finite {left}")
 
-    def report_start(self, step: int) -> None:
-        """Tells the user from which step the job resumes, if that is not 0."""
-        if step:
-            self._status.resumed(step)
+    @outside_inference_mode
+    def fill(
+        self,
+        found: Found | None,
+        state: dict[str, Any],
+        request: Request | None = None,
+        *,
+        shared: Callable[[Found], tuple[Found, Any]] | None = None,
+        internal: Collection[str] = (),
+        plan_rest: Callable[[], Callable[[], None]] = lambda: lambda: None,
+    ) -> Restored | None:
+        """The second half of `Checkpointer.restore`: fills the state that this rank will save.
 
-    def report_finished(self, step: int) -> None:
-        """Tells the user that this start trains nothing."""
-        self._status.finished(step)
-
-    def report_untrained(self, step: int) -> None:
-        """The same at the end of a script that has loaded `step`, and whose limit is unknown."""
-        self._status.untrained(step)
-
-    def listen(self) -> None:
-        """Installs the signal handlers before the first `after_step` does."""
-        self._driver.listen()
-
-    def take_ctrl_c(self) -> None:
-        """Makes the first Ctrl-C a stop signal, unless the script has chosen the signals."""
-        if self._ctrl_c is None:
-            self._ctrl_c = contextlib.ExitStack()
-            self._ctrl_c.enter_context(self._driver.stopping_at_ctrl_c(self._has_default_signals))
-
-    def listen_before_framework(self, leave: int | None) -> None:
-        """`listen` for a framework that installs handlers of its own. It gets the signal `leave`,
-        unless the script handles or ignores that. Call `take_sigterm_back` afterwards.
+        Args:
+            shared: given `found`, returns another rank's shard, and the state that only it has.
+            internal: keys of `state` with the integration's bookkeeping, not the user's settings.
+            plan_rest: checks what the integration reads itself. Its result loads that, after the
+                state is filled.
         """
-        if threading.current_thread() is not threading.main_thread():
+        with self._session.advisor.applied():
+            load_rest = plan_rest()
+        # As in the frameworks, a model that starts from other weights may have a new head.
+        restorer, request = self._restorer, (request or Request())._replace(partial_init=True)
+        restorer.failed_step = None if found is None else found.step
+        restorer.check(state, request)
+        own = {key: state[key] for key in state if key not in internal}
+        restorer.script.look(own)
+        other = shared(found) if shared and found else None
+        # An integration's object may stand for an optimizer, as that of DeepSpeed does.
+        holders = {key: one for key, one in state.items() if hasattr(type(one), "tierkeep_tuned")}
+        tuned = Tuned({**(other[1] if other else {}), **own, **holders}, load_rest)
+        restored = restorer.restore(found, state, request, other, tuned)
+        if found is None:
+            load_rest()
+        return restored
+
+    def adopt(self, state: Any) -> None:
+        """In place of `fill`, if the framework has loaded `state` from a checkpoint of its own."""
+        self._restorer.prepare(state)
+
+    def start(self, resumed: int, *, is_finished: bool = False, takes_ctrl_c: bool = True) -> None:
+        """Call it before the first step. From now on, a stop signal no longer kills the process.
+
+        Args:
+            resumed: the step that the user is told the job resumes from, unless it is 0.
+            is_finished: no step is left to train, which the user is told instead.
+            takes_ctrl_c: whether the first Ctrl-C is a stop signal too, unless the script has
+                chosen the signals.
+        """
+        if is_finished:
+            self._session.status.finished(resumed)
             return
-        left = leave if leave is not None and _stop.is_free(leave) else None
-        self.listen()
-        if left is not None:
-            signal.signal(left, signal.SIG_DFL)
-        if _stop.is_ours(signal.SIGTERM):
-            self._sigterm = signal.getsignal(signal.SIGTERM)
-
-    def take_sigterm_back(self) -> None:
-        """Replaces the framework's handler, which would exit without a save."""
-        if self._sigterm is not None:
-            signal.signal(signal.SIGTERM, self._sigterm)
-            self._driver.watch_for_dead_ranks()
-
-    def release_ctrl_c(self) -> None:
-        """Lets Ctrl-C interrupt the script again."""
-        ctrl_c, self._ctrl_c = self._ctrl_c, None
-        if ctrl_c is not None:
-            ctrl_c.close()
+        self._saver.listener.start()
+        if takes_ctrl_c:
+            self._saver.listener.take_ctrl_c()
+        if resumed and self._session.advisor.way_in is not WayIn.ATTACHED:  # The launcher says it.
+            self._session.status.resumed(resumed)
 
     # -- each step ---------------------------------------------------------------------------
 
@@ -191,139 +224,104 @@ class Job:
         *,
         metrics: Mapping[str, float | None] | None = None,
         before: int | None = None,
-        may_stop: bool = True,
-        is_preempted: Callable[[], bool] | None = None,
         may_accumulate: bool = False,
+        may_stop: bool = True,
+        state: Callable[[], Any] | None = None,
     ) -> Action:
         """Decides about a step that has been trained. All ranks call this once for each step.
 
         Args:
             metrics: as in `Checkpointer.step`.
-            before: the step of the last call, for an adapter that saves in a later hook. It must
-                then call `Driver.allow_skip` itself.
-            may_stop: False if a signal is the framework's business.
-            is_preempted: whether the framework's ranks have agreed to stop.
+            before: the step of the last call, for an integration that saves in a later hook. It
+                must then call `will_save`.
             may_accumulate: the script may accumulate gradients over several steps, so a save or a
                 stop waits for the update.
+            may_stop: False if a signal is the framework's business.
+            state: returns what to save if the script ends while a save waits for the update.
         """
+        saver = self._saver
+        if self._is_own_loop:
+            saver.listener.take_ctrl_c()
+            may_stop &= not saver.is_stop_checked
         if before is None:
-            is_due = self._driver.wants(step, metrics, may_accumulate=may_accumulate)
+            is_due = saver.wants(step, metrics, may_accumulate=may_accumulate)
         elif may_accumulate:
-            is_due = self._driver.is_due_at_update(self._driver.note_step(step), before)
+            is_due = saver.is_due_at_update(saver.note_step(step), before)
         else:
-            is_due = self._driver.is_scheduled(self._driver.note_step(step), before)
-        if may_stop and self._is_asked_to_stop(step, is_preempted):
+            is_due = saver.is_scheduled(saver.note_step(step), before)
+        if may_stop and saver.stops_soon():
+            self._stop.has_happened = True
             return Action.SAVE_AND_STOP
+        if not is_due and state is not None:
+            saver.keep_for_close(state, metrics)
         return Action.SAVE if is_due else Action.CONTINUE
 
-    def _is_asked_to_stop(self, step: int, is_preempted: Callable[[], bool] | None) -> bool:
-        if self._driver.stops_soon():
-            return True
-        if is_preempted is None or not is_preempted():
-            return False
-        self._driver.end_with(step)  # All ranks wait for it, so none may skip it.
-        return True
+    def will_save(self, *, may_skip: bool = False, is_slow: bool = False) -> None:
+        """Tells more about the next save.
 
-    @property
-    def has_signal(self) -> bool:
-        """Whether this process has received a stop signal. Other ranks may not know yet."""
-        return _stop.is_requested()
+        Args:
+            may_skip: it is only due by the schedule, so an outage may skip it.
+            is_slow: the integration now begins slow preparations, which `every="auto"` must count.
+        """
+        if may_skip:
+            self._saver.allow_skip()
+        if is_slow and self._restorer.has_begun:
+            self._saver.begin_stall()
+
+    def wait_for_copy(self) -> None:
+        """Waits for the copy of `capture="overlap"`, as a guarded optimizer does."""
+        self._saver.guarded.wait()
 
     # -- the end -----------------------------------------------------------------------------
 
-    def stop(self, step: int, wait: Callable[[], None] | None = None) -> NoReturn:
-        """Stores `step`, which the adapter has saved, and exits. `wait` runs in between."""
+    def stop(self, step: int, then: Callable[[], None] = lambda: None) -> NoReturn:
+        """Stores `step`, which the integration has saved, calls `then`, and exits."""
         received = _stop.first_signal()
-        self._status.leave_to_job()
-        if self._ckpt.world_size > 1:
+        self._session.status.leave_to_job()
+        if self._session.world_size > 1:
             _stop.ignore_repeats()  # torchrun signals all ranks when the first one exits.
-        self._driver.best.may_be_misspelt = False  # The first evaluation may be yet to come.
+        self._saver.best.may_be_misspelt = False  # The first evaluation may be yet to come.
         if _is_interactive_ctrl_c(received):
             self._ckpt.wait_all()
-            self.release_ctrl_c()
+            self._saver.listener.release_ctrl_c()
             raise KeyboardInterrupt(f"step {step} is saved")
         self._ckpt.close()
-        if wait is not None:
-            wait()
-        self._status.stopped(step)
+        then()
+        self._session.status.stopped(step)
         _stop.exit_with(decisions.exit_code(received), received or signal.SIGTERM)
 
-    def stop_if_interrupted(self, step: int) -> None:
-        """After the last step: a Ctrl-C that came during it must still end the script."""
-        if _stop.first_signal() == signal.SIGINT:
-            self.stop(step)
+    def end(
+        self,
+        error: BaseException | None = None,
+        *,
+        left: Unfinished | None = None,
+        then: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Closes the job of a framework whose loop returns to the script, also after a stop.
 
-    def end(self) -> int:
-        """Closes the job of a trainer, whose loop returns to the script also after a stop. Returns
-        the exit code for that case.
+        Args:
+            error: has ended the training. The job then closes within seconds, and raises nothing.
+            left: what a stop has left unfinished. The script must not write it as its result.
+            then: runs when the newest step is stored.
         """
-        self._received = _stop.first_signal()
+        if error is not None:
+            self._saver.abort()
+            return
+        received = _stop.first_signal()  # Closing forgets a Ctrl-C.
+        self._stop.exit_code = decisions.exit_code(received)
         self._ckpt.close()
-        self.release_ctrl_c()
-        return decisions.exit_code(self._received)
-
-    def guard_unfinished(self, step: int, run: str, owners: Iterable[object]) -> None:
-        """After `end`, if a signal has cut the training short. `owners` can write the model."""
-        self._status.stopped(step)
-        if _is_interactive_ctrl_c(self._received):
-            raise KeyboardInterrupt(f"step {step} is saved")
-        unfinished.guard(run, owners, decisions.exit_code(self._received))
-
-    def exit_if_interrupted(self) -> None:
-        """After `end` otherwise: a Ctrl-C that came too late to stop training ends the script."""
-        if _is_interactive_ctrl_c(self._received):
-            raise KeyboardInterrupt
-        if self._received == signal.SIGINT:
-            exit_with(INTERRUPTED)
+        then()
+        if left is not None:
+            self._session.status.stopped(left.step)
+            if _is_interactive_ctrl_c(received):
+                raise KeyboardInterrupt(f"step {left.step} is saved")
+            unfinished.guard(left, self._stop.exit_code)
+        elif received == signal.SIGINT and not (self._is_own_loop and self._saver.is_stop_checked):
+            # It came too late to stop the training, and still ends the script.
+            is_interactive = _is_interactive_ctrl_c(received)
+            raise KeyboardInterrupt if is_interactive else SystemExit(self._stop.exit_code)
 
 
 def _is_interactive_ctrl_c(received: int | None) -> bool:
     """A notebook or a prompt expects `KeyboardInterrupt`, and trains again afterwards."""
     return received == signal.SIGINT and hasattr(sys, "ps1")
-
-
-def of_first_rank(ckpt: Saves, seen: Any) -> Any:
-    """Each node may have an output folder of its own, so all ranks use what the first one sees."""
-    return group.of_first_rank("trainer", seen) if ckpt.world_size > 1 else seen
-
-
-def train_again() -> None:
-    """The script trains again after a stop, so only a new signal stops it."""
-    _stop.forget()
-
-
-def exit_with(code: int) -> NoReturn:
-    """Exits with the result of `Job.end`, where no script would look at the stop."""
-    raise SystemExit(code)
-
-
-def name_termination(error: BaseException) -> None:
-    """For a framework that answers SIGTERM with a bare `SystemExit`, which means success."""
-    if isinstance(error, SystemExit) and not error.args:
-        error.code = TERMINATED
-
-
-def is_success(error: BaseException | None) -> bool:
-    """Whether a script that ends with `error` exits with 0."""
-    return error is None or (isinstance(error, SystemExit) and not error.code)
-
-
-def has_native_sigterm_handler() -> bool:
-    """Whether code outside Python handles SIGTERM, as JAX's preemption service does."""
-    has_python_handler = signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
-    return not has_python_handler and not _stop.is_free(signal.SIGTERM)
-
-
-def is_among(number: int, stop_signals: Iterable[str | int] | None) -> bool:
-    """Whether the script has named this signal."""
-    return number in (_stop.numbers(stop_signals) or ())
-
-
-def default_signals(*, with_sigterm: bool = True) -> list[int]:
-    """The stop signals for a script that has named none. They include those that a batch script
-    ignores for the sake of its launcher.
-    """
-    signals = set(_stop.with_ignored() or _stop.defaults())
-    if not with_sigterm:
-        signals.discard(signal.SIGTERM)
-    return sorted(signals)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
+from tierkeep._cluster.ranks import group
 from tierkeep._job.decisions import Origin
+from tierkeep._job.parts import HasParts, parts_of
 
 
 class RollbackPoint(NamedTuple):
@@ -40,10 +42,15 @@ class NativeRecord(NamedTuple):
 
 
 class Start(NamedTuple):
-    """The result of `Job.begin`, which is the same on all ranks."""
+    """The result of `Job.choose`, which is the same on all ranks."""
 
     origin: Origin
     #: The step to resume from, which is 0 for `Origin.FRESH`.
     step: int
     #: The result of `NativeSteps.abandon_after`, or None if the run has not gone back.
     abandoned: list[int] | None
+
+
+def of_first_rank(job: HasParts, seen: Any) -> Any:
+    """Each node may have an output folder of its own, so all ranks use what the first one sees."""
+    return group.of_first_rank("trainer", seen) if parts_of(job).session.world_size > 1 else seen

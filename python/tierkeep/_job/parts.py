@@ -1,4 +1,4 @@
-"""`Parts`: the objects behind a `Checkpointer`. Only the modules of `_job` may import this one."""
+"""`Parts`: the objects behind a `Checkpointer`. No integration may import this module."""
 
 from __future__ import annotations
 

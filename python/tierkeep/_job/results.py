@@ -15,7 +15,8 @@ from typing import Any, NamedTuple
 
 from tierkeep._base.settings import _address
 from tierkeep._job import launcher
-from tierkeep._job.checkpointer import Checkpointer, driver
+from tierkeep._job.checkpointer import Checkpointer
+from tierkeep._job.parts import parts_of
 
 
 class Output(NamedTuple):
@@ -42,7 +43,7 @@ def begin(
         "begin",
         folder=str(folder),
         step=step,
-        attempt=driver(ckpt).attempt or 0,
+        attempt=parts_of(ckpt).session.handle.attempt or 0,
         destination=ckpt.settings["destination"],
         agent=ckpt.settings["agent"],
         storage_options=dict(storage_options) if storage_options else None,

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, TypeVar
 
 from tierkeep._base._facts import StepInfo
@@ -18,14 +18,10 @@ from tierkeep._base.settings import _ignored
 from tierkeep._base.settings._address import run_key
 from tierkeep._cluster.nodes import reading
 from tierkeep._job.checkpointer import Checkpointer
-from tierkeep._job.parts import parts_of
+from tierkeep._job.finder import Finder
 from tierkeep._job.placeholders import Durability
-from tierkeep._restore._inference import outside_inference_mode
-from tierkeep._restore._request import Request
-from tierkeep._run._restorer import Part, fill
 from tierkeep._run._saves import most_durable
-from tierkeep._state._script import split_record
-from tierkeep._tierkeep import Found, Reader, Save
+from tierkeep._tierkeep import Found, Save
 from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
@@ -75,12 +71,12 @@ def choose(
     return Action.ROLL_BACK, base
 
 
-class OpenRun:
+class OpenRun(Finder):
     """This process's Checkpointer on a run, and what adapters need beyond its public methods."""
 
     def __init__(self, run: str, ckpt: Checkpointer) -> None:
+        super().__init__(ckpt)
         self.run, self.ckpt = run, ckpt
-        self._session, self._restorer, self._saver = parts_of(ckpt)
         self._restorer.missing.close()
         self.allow_pickle, self.ram_dir = self._session.allow_pickle, self._session.ram_dir
         self.durability = Durability(has_bucket="object" in ckpt.settings)
@@ -116,32 +112,6 @@ class OpenRun:
     def lineage(self) -> list[StepInfo]:
         """The checkpoints that a job could resume from, oldest first."""
         return [info for info in self.ckpt.steps() if info.complete and info.in_lineage]
-
-    def reader(self) -> Reader:
-        """The tiers of the run. This takes the rank."""
-        return self._session.handle.reader()
-
-    def find(self, step: int | None = None, attempt: int | None = None, **how: Any) -> Found | None:
-        """Chooses a checkpoint with all ranks, and begins an attempt that resumes from it."""
-        if self._restorer.resume_from is not None:
-            raise InvalidError(
-                "resume_from is for Checkpointer.restore. To continue from an old checkpoint, "
-                "leave it out, and let the framework load it"
-            )
-        found = self._restorer.find(step, attempt, **how)
-        if found is not None:
-            with contextlib.suppress(TierkeepError):  # A save needs no readable checkpoint.
-                self._restorer.script.continue_record(split_record(found.tree)[1])
-        return found
-
-    @outside_inference_mode
-    def fill_part(self, found: Found, state: Any, include: Iterable[str]) -> None:
-        """Restores only the paths that `include` matches. The framework loads the rest."""
-        session, request = self._session, Request(include=include)
-        self._restorer.check(state, request)
-        part = Part(found, state, self._restorer.restore_options(request))
-        with session.advisor.applied():
-            fill([part], session.run, session.settings["threads"])
 
     def check_order(self, step: int) -> None:
         """Raises if this process has a newer step than `step`."""

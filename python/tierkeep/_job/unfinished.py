@@ -11,8 +11,10 @@ import contextlib
 import functools
 import logging
 from collections.abc import Iterable
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
+from tierkeep._job import decisions
+from tierkeep._run import _stop
 from tierkeep._tierkeep import replace_exit_code
 
 logger = logging.getLogger("tierkeep")
@@ -24,13 +26,46 @@ _WRITERS = ("save_model", "push_to_hub", "save_pretrained", "state_dict", "__red
 _stopped: dict[str, tuple[int, contextlib.ExitStack]] = {}
 
 
-def guard(run: str, owners: Iterable[object], code: int) -> None:
-    """Called after `run` was stopped. `owners` are the trainer and the modules of its model."""
+class Unfinished(NamedTuple):
+    """A training run that a signal has stopped at `step`."""
+
+    run: str
+    step: int
+    #: They can write the model: the trainer, and the modules of its model.
+    owners: Iterable[object]
+
+
+class Stop:
+    """Whether a signal has stopped the last `Job` of a callback. The job sets the fields."""
+
+    def __init__(self) -> None:
+        self.has_happened = False
+        self.exit_code = decisions.exit_code(None)
+
+    def acknowledge(self) -> bool:
+        """`has_happened`, for a script that handles the stop itself."""
+        _acknowledge()
+        return self.has_happened
+
+    def exit_if_so(self) -> None:
+        """Where no script would look at the stop."""
+        if self.acknowledge():
+            raise SystemExit(self.exit_code)
+
+    def forget(self) -> None:
+        """The script trains again, so only a new signal stops it."""
+        if self.has_happened:
+            _stop.forget()
+        self.has_happened = False
+
+
+def guard(left: Unfinished, code: int) -> None:
+    """Called after the stop."""
     undo = contextlib.ExitStack()
-    _stopped[run] = code, undo
+    _stopped[left.run] = code, undo
     replace_exit_code(code)
     undo.callback(replace_exit_code, 0)
-    for owner in owners:
+    for owner in left.owners:
         fields = vars(owner)
         undo.callback(fields.update, {name: fields[name] for name in _WRITERS if name in fields})
         for name in _WRITERS:
@@ -39,7 +74,7 @@ def guard(run: str, owners: Iterable[object], code: int) -> None:
                 undo.callback(fields.pop, name, None)
 
 
-def acknowledge() -> None:
+def _acknowledge() -> None:
     """Leaves all to the script, which knows of the stop."""
     while _stopped:
         _, (_, undo) = _stopped.popitem()
@@ -52,7 +87,7 @@ def will_train(run: str) -> None:
     """
     if _stopped and run not in _stopped:
         _exit(max(code for code, _ in _stopped.values()))
-    acknowledge()
+    _acknowledge()
 
 
 def _exit(code: int, /, *_: object, **__: object) -> NoReturn:

@@ -39,8 +39,9 @@ def watch(session: Session) -> None:
         session.changes.patch(sys, "exit", _noting_exit)
 
 
-def forget(session: Session) -> None:
-    """Called when training has ended."""
+def end_with(session: Session, step: int) -> None:
+    """Before the last save: nothing skips it, and it goes to all tiers. All ranks call this."""
+    session.handle.end_with(step)
     _watched.discard(session)
 
 

@@ -23,7 +23,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
@@ -162,29 +162,33 @@ class Listener:
         self._session = weakref.ref(session)
         self._changes = session.changes
         self._wanted = wanted
+        #: Whether the wanted signals count as defaults, because `tierkeep run` has named them.
+        self.are_defaults = False
+        self._ctrl_c: Changes | None = None
         self._has_started = False
         self._has_other_ranks = session.world_size > 1
 
     def expect_ctrl_c(self) -> None:
-        """For a loop whose data loaders start before `with_ctrl_c`."""
+        """For a loop whose data loaders start before `take_ctrl_c`."""
         if self._wanted is None:
             protect_workers(self._changes, frozenset({signal.SIGINT}))
 
-    @contextlib.contextmanager
-    def with_ctrl_c(self, are_defaults: bool = False) -> Iterator[None]:
-        """Adds SIGINT to the default signals, unless the script handles or ignores it.
-        `are_defaults`: the wanted signals count as defaults, because an adapter has named them.
-        """
-        changes = Changes()
+    def take_ctrl_c(self) -> None:
+        """Adds SIGINT to the default signals, unless the script handles or ignores it."""
+        if self._ctrl_c is not None:
+            return
+        self._ctrl_c = changes = Changes()
         self._changes.make(changes, lambda: changes.undo)
         interrupts = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-        if (self._wanted is None or are_defaults) and interrupts and _is_main_thread():
+        if (self._wanted is None or self.are_defaults) and interrupts and _is_main_thread():
             changes.make(changes.undo, functools.partial(self._install, signal.SIGINT))
             protect_workers(changes, frozenset({signal.SIGINT}))
         protect_workers(self._changes, self._wanted)  # The script may have imported torch since.
-        try:
-            yield
-        finally:
+
+    def release_ctrl_c(self) -> None:
+        """Lets Ctrl-C interrupt the script again."""
+        changes, self._ctrl_c = self._ctrl_c, None
+        if changes is not None:
             changes.undo()
 
     def start(self) -> None:

@@ -5,6 +5,7 @@ Trainer runs on Accelerate.
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,7 +19,8 @@ from torch.distributed.tensor import DTensor
 from tierkeep._base._facts import Restored
 from tierkeep._base.settings._checks import flag
 from tierkeep._job.carried_files import Files
-from tierkeep._job.checkpointer import Checkpointer, driver
+from tierkeep._job.checkpointer import Checkpointer
+from tierkeep._job.job import Job
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._restore._request import Request
@@ -137,7 +139,6 @@ class RankState:
     each rank saves its own part. So it does with the optimizer of DeepSpeed.
 
     Args:
-        ckpt: the Checkpointer of this rank.
         big: models and optimizers.
         rest: the state that each rank has for itself.
         internal: the keys of `rest` that are the adapter's bookkeeping.
@@ -147,17 +148,18 @@ class RankState:
     def __init__(
         self,
         ckpt: Checkpointer,
+        job: Job,
         big: State,
         rest: State,
         internal: Sequence[str] = (),
         engines: Sequence[HostedEngine] = (),
     ) -> None:
-        self.ckpt = ckpt
+        self.ckpt, self.job = ckpt, job
         self.big = big
         self.rest = rest
         self._engines = engines
         # `init_from` fills only `saved`. So with it, `saved` needs the models on all ranks.
-        apart = ckpt.rank > 0 and driver(ckpt).init_from is None and not _is_sharded(big)
+        apart = ckpt.rank > 0 and job.facts.init_from is None and not _is_sharded(big)
         self.saved = rest if apart else {**big, **rest}
         self._apart, self._internal = apart, internal
 
@@ -188,29 +190,33 @@ class RankState:
             skipped.append(_LOOSE)  # Earlier releases did not save them.
         schedulers = [getattr(part, "scheduler", part) for part in self.saved.values()]
         exclude = (*exclude, *(skipped if found else ()))
-        loads = [one.plan(self.ckpt, found, Exclude(exclude), schedulers) for one in self._engines]
         request = Request(False, flag(strict), None, exclude, rename, flag(cast), _patterns(grow))
         request = request._replace(apply_changes=_new_settings.requested(apply_changes))
         shared = (lambda own: (self.first(own), self.big)) if self._apart else None
 
-        def load_engines() -> None:
+        def plan_engines() -> Callable[[], None]:
+            how = self.job, self.ckpt.settings["threads"], found, Exclude(exclude), schedulers
+            return functools.partial(load_engines, [one.plan(*how) for one in self._engines])
+
+        def load_engines(loads: list[Callable[[], None]]) -> None:
             for engine, load in zip(self._engines, loads, strict=True):
                 load()
                 if request.apply_changes is not False:
                     engine.reset_settings(self.saved)
 
         internal = [*self._internal, *skipped]
-        return driver(self.ckpt).fill(
-            found, self.saved, request, shared=shared, internal=internal, load_rest=load_engines
+        return self.job.fill(
+            found, self.saved, request, shared=shared, internal=internal, plan_rest=plan_engines
         )
 
     def first(self, found: Found) -> Found:
         """See `first_shard`."""
-        return first_shard(self.ckpt, found)
+        return first_shard(self.job, found)
 
 
 def of_prepared(
     ckpt: Checkpointer,
+    job: Job,
     models: Sequence[Any],
     optimizers: Sequence[Any],
     trained: dict[int, State] | None,
@@ -223,10 +229,10 @@ def of_prepared(
     for engine in engines:
         rest = {**rest, **engine.entries()}
     ckpt.guard(*optimizers, *(engine.optimizer for engine in engines if engine.optimizer))
-    return RankState(ckpt, named(models, optimizers, trained), rest, internal, engines)
+    return RankState(ckpt, job, named(models, optimizers, trained), rest, internal, engines)
 
 
-def first_shard(ckpt: Checkpointer, found: Found) -> Found:
+def first_shard(job: Job, found: Found) -> Found:
     """The first rank's shard of the same checkpoint."""
     first = min([found.rank, *found.other_ranks])
     if found.rank == first:
@@ -234,7 +240,7 @@ def first_shard(ckpt: Checkpointer, found: Found) -> Found:
     # Read the manifest of one rank instead of all. If this node does not have it, because each
     # node has its own directory, ask all ranks.
     with contextlib.suppress(TierkeepError):
-        return driver(ckpt).reader().choose_for(first, found.step, found.attempt)
+        return job.reader().choose_for(first, found.step, found.attempt)
     return next(shard for shard in found.others() if shard.rank == first)
 
 

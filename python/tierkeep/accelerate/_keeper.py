@@ -9,11 +9,9 @@ go to disk while the training waits.
 
 from __future__ import annotations
 
-import atexit
 import itertools
 import logging
 import os
-import sys
 from collections.abc import Iterable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal
@@ -22,26 +20,26 @@ from accelerate import Accelerator
 
 from tierkeep._base._advice import WayIn
 from tierkeep._base._facts import Restored
-from tierkeep._base.settings._checks import flag, setting
+from tierkeep._base.settings._checks import setting
 from tierkeep._base.settings._retention import keeping
 from tierkeep._job import edits, launcher
 from tierkeep._job.carried_files import FILES
-from tierkeep._job.checkpointer import Checkpointer, driver
-from tierkeep._job.decisions import Action
-from tierkeep._job.job import Job, is_success
+from tierkeep._job.checkpointer import Checkpointer
+from tierkeep._job.decisions import Action, is_success
+from tierkeep._job.job import Job
 from tierkeep._job.loaders import followed, of_accelerate
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._run import _rollback
 from tierkeep._state._missing import Framework
 from tierkeep._state._rng import Rng
-from tierkeep._tierkeep import Save, fail_at_exit
+from tierkeep._tierkeep import Save
 from tierkeep.accelerate import _common
 from tierkeep.accelerate._common import RankState, State, numbered
 from tierkeep.accelerate._compat import check_accelerator, prepared, save_hooks
 from tierkeep.accelerate._hooks import Hooks
 from tierkeep.accelerate._passes import FollowedPlace
-from tierkeep.errors import InvalidError, MismatchError
+from tierkeep.errors import InvalidError
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -101,17 +99,15 @@ class Keeper:
             options = keeping(project.total_limit, options)
         self._trained: dict[int, State] | None = {} if trainable_only else None
         self.ckpt = Checkpointer(destination, every=every, **options)
-        driver(self.ckpt).advisor.way_in = WayIn.ACCELERATE
-        driver(self.ckpt).missing.framework = _framework(accelerator)
-        of_accelerate.fix_positions(driver(self.ckpt).changes)
-        self._job = Job(self.ckpt, driver(self.ckpt), is_own_loop=True)
-        driver(self.ckpt).expect_ctrl_c()
+        framework = _framework(accelerator)
+        self._job = Job(self.ckpt, WayIn.ACCELERATE, framework=framework, is_own_loop=True)
+        of_accelerate.fix_positions(self._job.changes)
+        self._untrained = edits.Untrained(self._job)
         self._hooks = Hooks(accelerator)
         self._held: RankState | None = None
         self._parts: list[int] = []
         #: By the ids of the prepared loaders.
         self._places: dict[int, FollowedPlace] = {}
-        self._resumed_step: int | None = None
 
     def restore(
         self,
@@ -135,15 +131,15 @@ class Keeper:
         """
         if not prepared(self.accelerator).models and self.ckpt.latest_step() is None:
             raise InvalidError("nothing is prepared: call accelerator.prepare(...) first")
-        if launcher.is_launched() and launcher.is_run(driver(self.ckpt).name):
+        if launcher.is_launched() and launcher.is_run(self._job.facts.run):
             launcher.begin()
             rollback_to = launcher.rollback_to() or rollback_to
         held = self._all()
-        found = driver(self.ckpt).find(
+        found = self._job.find(
             step,
             attempt,
-            rollback=flag(rollback),
-            accept_older=flag(accept_older),
+            rollback=rollback,
+            accept_older=accept_older,
             rollback_to=_rollback.parse(rollback_to),
         )
         for place in self._places.values():
@@ -158,9 +154,7 @@ class Keeper:
             apply_changes=apply_changes,
         )
         if found is not None:
-            self._resumed_step = found.step
-            if driver(self.ckpt).new_settings.edits:
-                atexit.register(self._at_exit)
+            self._untrained.resumed(found.step)
             self._hooks.load(found, lambda: held.first(found))
         return restored
 
@@ -177,13 +171,10 @@ class Keeper:
         In the middle of gradient accumulation, a save or a stop waits for the optimizer's step, as
         in `Checkpointer.step`.
         """
-        run = driver(self.ckpt)
-        self._job.take_ctrl_c()
         action = self._job.after_step(
-            step, metrics=metrics, may_stop=not run.is_stop_checked, may_accumulate=True
+            step, metrics=metrics, may_accumulate=True, state=lambda: self._to_save(step)
         )
         if action is Action.CONTINUE:
-            run.keep_for_close(lambda: self._to_save(step), metrics)
             return None
         save = self.save(step, metrics=metrics, tags=tags)
         if action is Action.SAVE_AND_STOP:
@@ -198,8 +189,7 @@ class Keeper:
 
     def _to_save(self, step: int) -> Any:
         held = self._all()
-        if self._hooks.savers and driver(self.ckpt).has_begun:
-            driver(self.ckpt).begin_stall()
+        self._job.will_save(is_slow=bool(self._hooks.savers))
         self._hooks.call(step)
         return held.saved
 
@@ -219,27 +209,7 @@ class Keeper:
             MismatchError: The script has changed the settings of an optimizer or a scheduler, but
                 has trained no step with them, because the run was finished already.
         """
-        is_untrained = self._take_untrained()
-        self._job.end()
-        edits.report(driver(self.ckpt), driver(self.ckpt).newest_step, is_finished=is_untrained)
-        if not driver(self.ckpt).is_stop_checked:
-            self._job.exit_if_interrupted()
-
-    def _take_untrained(self) -> bool:
-        """Whether the script ends by itself at the step that it has restored. True only once."""
-        atexit.unregister(self._at_exit)
-        run, resumed, self._resumed_step = driver(self.ckpt), self._resumed_step, None
-        return resumed == run.newest_step and not (run.updates() or self._job.has_signal)
-
-    def _at_exit(self) -> None:
-        """For a script with edits that never calls `close`."""
-        run = driver(self.ckpt)
-        try:
-            is_clean = run.is_usable and is_success(getattr(sys, "last_value", None))
-            edits.report(run, run.newest_step, is_finished=self._take_untrained() and is_clean)
-        except MismatchError as error:
-            logger.error("%s", error)
-            fail_at_exit()
+        self._job.end(then=self._untrained.take())
 
     def __enter__(self) -> Self:
         self.ckpt.__enter__()
@@ -254,7 +224,7 @@ class Keeper:
         if is_success(error):
             self.close()
         else:
-            self._take_untrained()
+            self._untrained.take()
             self.ckpt.__exit__(kind, error, trace)
 
     # -- the state ---------------------------------------------------------------------------
@@ -282,14 +252,14 @@ class Keeper:
                 key for key, part in rest.items() if isinstance(part, _Count | FollowedPlace)
             ]
             self._held = _common.of_prepared(
-                self.ckpt, lists.models, lists.optimizers, self._trained, rest, internal
+                self.ckpt, self._job, lists.models, lists.optimizers, self._trained, rest, internal
             )
             self._parts = parts
         return self._held
 
     def _place(self, index: int, loader: Any) -> FollowedPlace:
         if id(loader) not in self._places:
-            job = followed.Shared(self.ckpt.rank, self.ckpt.world_size, driver(self.ckpt).changes)
+            job = followed.Shared(self.ckpt.rank, self.ckpt.world_size, self._job.changes)
             self._places[id(loader)] = FollowedPlace(loader, numbered("dataloader", index), job)
         return self._places[id(loader)]
 

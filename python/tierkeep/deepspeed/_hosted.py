@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from tierkeep._base import _advice
-from tierkeep._job.checkpointer import Checkpointer, driver
+from tierkeep._job.job import Job
 from tierkeep._job.patches import replaced
 from tierkeep._state._paths import Exclude, Keys
 from tierkeep._state.torch import _rates
@@ -99,10 +99,15 @@ class HostedEngine:
                 getattr(optimizer, name)()
 
     def plan(
-        self, ckpt: Checkpointer, found: Found | None, exclude: Exclude, schedulers: Iterable[Any]
+        self,
+        job: Job,
+        threads: int | None,
+        found: Found | None,
+        exclude: Exclude,
+        schedulers: Iterable[Any],
     ) -> Callable[[], None]:
         """Checks that `found` fits. Returns the function to call after the model is restored."""
-        if found is None and driver(ckpt).init_from is None:
+        if found is None and job.facts.init_from is None:
             return lambda: None
         if (
             found is None
@@ -110,21 +115,18 @@ class HostedEngine:
             or exclude.covers((self._optimizer_key, "state"))
         ):
             return self.refresh
-        engine, run = self._engine, driver(ckpt)
-        shards = CheckpointShards("the run", found, run.reader(), self.key)
+        engine, allowed = self._engine, job.facts.allow_pickle
+        shards = CheckpointShards("the run", found, job.reader(), self.key)
         names = shards.names()
 
         def read(name: str, keys: Collection[str] = ()) -> Any:
-            return shards.load(
-                name, names.get(name), run.allow_pickle, ckpt.settings["threads"], keys
-            )
+            return shards.load(name, names.get(name), allowed, threads, keys)
 
         file = next((name for name in names if name.endswith("model_states.pt")), None)
         if why := self._differs(file, read, exclude):
-            with run.advisor.applied():
-                sentence = ". To resume with a new optimizer, use {}"
-                what = why + _advice.offer_exclusion(sentence, self._optimizer_key)
-                raise MismatchError(f"DeepSpeed cannot load step {found.step}: {what}", [why])
+            sentence = ". To resume with a new optimizer, use {}"
+            what = why + _advice.offer_exclusion(sentence, self._optimizer_key)
+            raise MismatchError(f"DeepSpeed cannot load step {found.step}: {what}", [why])
         resized = repartition(engine, shards.own_names(), read)
 
         def load_file(path: str, **_: Any) -> Any:

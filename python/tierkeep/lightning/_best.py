@@ -13,7 +13,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from tierkeep._job.best_model import BestModels
-from tierkeep._job.checkpointer import Checkpointer, driver
+from tierkeep._job.checkpointer import Checkpointer
+from tierkeep._job.job import Job
 from tierkeep._run._load import read
 from tierkeep._state.torch._wrappers import as_in_torch
 from tierkeep.errors import CheckpointNotFoundError, TierkeepError
@@ -86,13 +87,13 @@ class Validations:
 
     Args:
         ckpt: has restored the state of `trainer`, if there is one.
-        follows_monitor: `keep_best` is that of the first `ModelCheckpoint`, and not the user's.
     """
 
-    def __init__(self, trainer: Any, ckpt: Checkpointer, follows_monitor: bool) -> None:
-        self._ckpt, self._metric = ckpt, ckpt.settings["metric"]
+    def __init__(self, trainer: Any, ckpt: Checkpointer, job: Job) -> None:
+        self._job, self._metric = job, ckpt.settings["metric"]
         self._monitors, self._followed = _monitors_of(trainer), _followed(trainer)
-        self._follows_monitor = follows_monitor
+        #: Whether `keep_best` is that of the first `ModelCheckpoint`, and not the user's.
+        self._follows_monitor = ckpt.settings["is_best_default"]
         self._scores = [monitor.current_score for monitor in self._monitors]
         self._best_files = _files_of(self._monitors)
         self._files: dict[str, str] = {}
@@ -108,8 +109,7 @@ class Validations:
         metrics, before = self._take_metrics(trainer), self._files
         may_be_best = self._take_files() or metrics is not None
         if is_due or may_be_best:
-            if may_skip and not may_be_best:
-                driver(self._ckpt).allow_skip()
+            self._job.will_save(may_skip=may_skip and not may_be_best)
             current = self._files.keys() - before.keys()
             self._best.save(step_of(trainer), state, metrics, self._files, current)
             self.saved_step = step_of(trainer)
@@ -182,7 +182,7 @@ class Validations:
             if step is None:
                 raise CheckpointNotFoundError("the run has not kept that step")
             if not self._best.put_files_back(name, path):
-                checkpoint = _checkpoint(trainer, self._ckpt, step)
+                checkpoint = _checkpoint(trainer, self._job, step)
                 if exists:  # It may be another job's.
                     _host.get_filesystem(path).mv(path, f"{path}.replaced")
                 _host.TorchCheckpointIO().save_checkpoint(checkpoint, path)
@@ -209,12 +209,12 @@ def _step_in(path: str) -> int | None:
     return None
 
 
-def _checkpoint(trainer: Any, ckpt: Checkpointer, step: int) -> dict[str, Any]:
+def _checkpoint(trainer: Any, job: Job, step: int) -> dict[str, Any]:
     """Only that of the current step has the optimizers, unless they are sharded."""
-    live, run = trainer.lightning_module.state_dict(), driver(ckpt)
+    live, allowed = trainer.lightning_module.state_dict(), frozenset(job.facts.allow_pickle)
     rank = None if any(hasattr(value, "device_mesh") for value in live.values()) else 0
     parts = ["model/*", "lightning/*"]
-    tree = read(run.reader(), (step, None), rank, parts, frozenset(run.allow_pickle), None, [])
+    tree = read(job.reader(), (step, None), rank, parts, allowed, None, [])
     # With `trainable_only=True`, the frozen tensors are the live ones.
     names, saved = as_in_torch(live), tree["model"]
     live.update({names.get(plain, key): saved[key] for plain, key in as_in_torch(saved).items()})

@@ -63,7 +63,7 @@ class _Reporter:
             return
         self._results = _folder_of(trainer)
         if self._results is not None:
-            options = self._keeper._options.get("storage_options")
+            options = self._keeper._options.of_run.get("storage_options")
             results.begin(ckpt, step_of(trainer), *self._results, storage_options=options)
 
     def end(self, hook: Callable[[Any, Any], None], trainer: Any, pl_module: Any) -> None:

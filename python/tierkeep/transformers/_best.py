@@ -19,7 +19,6 @@ from transformers.trainer import TRAINER_STATE_NAME
 
 from tierkeep._job import carried_files
 from tierkeep._job.best_model import BestModels
-from tierkeep._job.checkpointer import driver
 from tierkeep._job.patches import replaced
 from tierkeep._state._trainer_log import plain
 from tierkeep.accelerate._common import RankState
@@ -168,14 +167,14 @@ def load_from_run(trainer: Any, held: RankState, load: Callable[[], None], is_ow
         is_own: that is the script's code, which may need the last weights, and any of its files.
     """
     path = trainer.state.best_model_checkpoint
-    run, step = driver(held.ckpt), int(path.rpartition("-")[2])
+    step = int(path.rpartition("-")[2])
     folder = os.path.join(trainer.args.output_dir, name := os.path.basename(path))
     trainer.state.best_model_checkpoint = folder
     if BestModels(held.ckpt, has_some=True).put_files_back(name, folder):
         load()
         return
     try:
-        found = run.reader().choose_for(held.ckpt.rank, step, None)
+        found = held.job.reader().choose_for(held.ckpt.rank, step, None)
     except CheckpointNotFoundError as error:
         raise CheckpointNotFoundError(
             f"load_best_model_at_end needs {path}, which is gone, and the run has not kept step "
@@ -184,7 +183,7 @@ def load_from_run(trainer: Any, held: RankState, load: Callable[[], None], is_ow
     shard = found if "model" in held.saved else held.first(found)
 
     def fill(*_: object, **__: object) -> None:
-        run.fill_part(shard, {"model": held.big["model"]}, ["model/*"])
+        held.job.fill_part(shard, {"model": held.big["model"]}, ["model/*"])
 
     last = [part.to("cpu", copy=True) for part in _parts_of(trainer.model) if is_own]
     fill()

@@ -10,13 +10,12 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep._base import _advice
-from tierkeep._job.checkpointer import Checkpointer, driver
-from tierkeep._job.job import of_first_rank
-from tierkeep._job.native import RollbackPoint
+from tierkeep._job import edits
+from tierkeep._job.checkpointer import Checkpointer
+from tierkeep._job.job import Job
+from tierkeep._job.native import RollbackPoint, of_first_rank
 from tierkeep._job.patches import wrapped
 from tierkeep._run._rollback import Rollback
-from tierkeep._state._script import split_record
 from tierkeep._tierkeep import Found
 from tierkeep.accelerate._common import first_shard
 from tierkeep.errors import TierkeepError
@@ -33,6 +32,7 @@ class TrainerSteps:
     """The checkpoints in `output_dir`, as the first rank sees them.
 
     Args:
+        places: `output_dir`, and the run.
         may_resume: False if only a step that `rollback_to` names may be loaded from them.
         is_usable: whether the job may resume from a folder that `rollback_to` does not name.
     """
@@ -40,14 +40,13 @@ class TrainerSteps:
     def __init__(
         self,
         ckpt: Checkpointer,
-        output_dir: str,
-        run: str | os.PathLike[str],
+        job: Job,
+        places: tuple[str, str | os.PathLike[str]],
         request: Rollback | None,
         may_resume: bool,
         is_usable: Callable[[str], bool],
     ) -> None:
-        self._ckpt = ckpt
-        self._places = output_dir, run
+        self._ckpt, self._job, self._places = ckpt, job, places
         self._may_resume, self._is_usable = may_resume, is_usable
         self._back: RollbackPoint | None = None
         #: The rollback that new checkpoints are marked with.
@@ -79,8 +78,8 @@ class TrainerSteps:
                         return None
             return folder
 
-        driver(ckpt).reader()  # The ranks set up their nodes together.
-        folder = driver(ckpt).decide(None, choose)
+        self._job.reader()  # The ranks set up their nodes together.
+        folder = self._job.decide(None, choose)
         if folder is not None:
             self._requested = step, folder
         return request._replace(is_native=folder is not None)
@@ -97,7 +96,7 @@ class TrainerSteps:
         self.path = of_first_rank(self._ckpt, self._continuing() if self._ckpt.rank == 0 else None)
         if self.path is not None:
             return int(self.path.rpartition("-")[2])
-        if self._requested is None or not driver(self._ckpt).goes_back:
+        if self._requested is None or not self._job.facts.goes_back:
             return None
         step, self.path = self._requested
         self.is_requested = True
@@ -115,7 +114,7 @@ class TrainerSteps:
 
 def apply_changes(
     trainer: Any,
-    ckpt: Checkpointer,
+    job: Job,
     found: Found | None,
     applies: bool | None,
     undo: contextlib.ExitStack,
@@ -123,16 +122,13 @@ def apply_changes(
     """Applies the script's edits when the Trainer loads a checkpoint of its own. That has no record
     of the settings, but `found` has the one of the run that it continues.
     """
-    record = None if found is None else split_record(first_shard(ckpt, found).tree)[1]
+    first = None if found is None else first_shard(job, found)
 
     def around(load: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        edits = driver(ckpt).new_settings
         state = {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler}
-        edits.look(state)
+        edits.before_native_load(job, state)
         load(*args, **kwargs)
-        with _advice.without_arguments():
-            recorded = record.settings() if record else {}
-            edits.restored(state, recorded, applies=applies, constants=_OF_ARGUMENTS)
+        edits.after_native_load(job, state, first, applies, _OF_ARGUMENTS)
 
     if not trainer.is_deepspeed_enabled:
         undo.enter_context(wrapped(trainer, LOAD_OPTIMIZER, around))

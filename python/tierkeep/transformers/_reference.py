@@ -15,7 +15,6 @@ from typing import Any
 
 import torch
 
-from tierkeep._job.checkpointer import driver
 from tierkeep._state import _markers, _sharded
 from tierkeep._state._types import is_a
 from tierkeep._state.models._compat import was_loaded
@@ -46,12 +45,13 @@ class Reference:
         self._model, self._module = unwrapped(trainer.model), _module_of(self._engine)
         if self._module is self._model:
             self._module = None
-        run = driver(held.ckpt)
-        self._is_initialized = run.init_from is not None and not trainer.state.global_step
+        self._is_initialized = (
+            held.job.facts.init_from is not None and not trainer.state.global_step
+        )
         self._is_initialized &= found is None
         self._follows = False
         if self._is_initialized and (self._module or _ADAPTER in adapters_of(self._model)):
-            self._follows = run.decide(self._is_copy, all)
+            self._follows = held.job.decide(self._is_copy, all)
         #: The shard that has the reference.
         self._saved = found and held.first(found)
         if self._saved and _markers.at(self._saved.tree, KEY) is None:
@@ -115,7 +115,7 @@ class Reference:
         """The Trainer's checkpoints have no reference, so this restores the run's newest one."""
         if self._saved and self._module:
             state = {KEY: self._held.big[KEY]}
-            driver(self._held.ckpt).fill_part(self._saved, state, [KEY])
+            self._held.job.fill_part(self._saved, state, [KEY])
 
 
 def _synced(trainer: Any) -> Any:

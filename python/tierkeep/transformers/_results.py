@@ -22,15 +22,17 @@ from pathlib import Path
 from typing import Any
 
 from tierkeep._job import launcher, results
-from tierkeep._job.job import of_first_rank
+from tierkeep._job.native import of_first_rank
 from tierkeep._job.patches import wrapped
 from tierkeep._state._rng import Rng
+from tierkeep.accelerate._common import RankState
 from tierkeep.errors import CheckpointNotFoundError
 from tierkeep.transformers import _best
-from tierkeep.transformers._callback import CheckpointCallback
+from tierkeep.transformers._callback import CheckpointCallback, has_ended
 from tierkeep.transformers._compat import save_model, save_optimizer
 from tierkeep.transformers._extra_checkpoint import folder_of
 from tierkeep.transformers._own_checkpoints import is_abandoned
+from tierkeep.transformers._start import Start
 
 logger = logging.getLogger("tierkeep")
 
@@ -54,7 +56,7 @@ class ResultsCallback(CheckpointCallback):
     def on_train_begin(self, args: Any, state: Any, control: Any, **more: Any) -> None:
         super().on_train_begin(args, state, control, **more)
         self._folder = Path(args.output_dir).resolve()
-        _begin(self, state.global_step, self._folder)
+        _begin(self._start, state.global_step, self._folder)
 
     def on_save(self, args: Any, state: Any, control: Any, **more: Any) -> None:
         super().on_save(args, state, control, **more)
@@ -62,26 +64,25 @@ class ResultsCallback(CheckpointCallback):
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **more: Any) -> None:
         super().on_log(args, state, control, logs, **more)
-        _after_log(self, self._trainer)
+        _after_log(self)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **more: Any) -> None:
-        ckpt = self.ckpt
-        assert ckpt is not None
+        ckpt, trainer = self._start.ckpt, self._start.trainer
         super().on_train_end(args, state, control, **more)
-        if self._is_cut_short():
+        if self._start.is_cut_short:
             return
         last = folder_of(self._folder, state.global_step)
         is_missing = ckpt.rank == 0 and self._lacks_last(args, state, last)
         is_free = is_missing and not (_best.has_model(last) or is_abandoned(str(last)))
         is_lost = is_free and self._was_due_earlier(args, state)
         if lost := of_first_rank(ckpt, str(last) if is_lost else None):
-            _write_model(self._trainer, lost)
+            _write_model(trainer, lost)
         if ckpt.rank > 0:
             return
         kept = [_bring_best(self._folder, state)]
         extras = None
         if is_missing and not is_lost:
-            extras = _write_extras(self._trainer)
+            extras = _write_extras(trainer)
         if extras is None or is_free:
             kept.append(last)
         output = results.Output(_CHECKPOINTS, results.names_in(self._folder, kept))
@@ -94,13 +95,13 @@ class ResultsCallback(CheckpointCallback):
             return False
         if self._written_step == state.global_step:
             return False
-        if self._has_steps_left or args.save_strategy == "no" or is_abandoned(str(last)):
+        if self._start.has_steps_left or args.save_strategy == "no" or is_abandoned(str(last)):
             return True
         return not _best.is_of_job(str(last), state)
 
     def _was_due_earlier(self, args: Any, state: Any) -> bool:
         """Whether the Trainer's checkpoint of the last step was due in an earlier start."""
-        if self._has_steps_left:
+        if self._start.has_steps_left:
             return False
         if args.save_strategy != "steps":
             return bool(args.save_strategy == "epoch")
@@ -108,26 +109,24 @@ class ResultsCallback(CheckpointCallback):
         return bool(is_scheduled or state.global_step >= state.max_steps)
 
 
-def _after_log(keeper: CheckpointCallback, trainer: Any) -> None:
+def _after_log(keeper: CheckpointCallback) -> None:
     """The last log ends training. It comes before the script's own `on_train_end`."""
-    state = trainer.state
-    if keeper.ckpt is None or not any("total_flos" in row for row in state.log_history[-1:]):
+    if keeper._training is None or not has_ended(keeper._start.trainer.state):
         return
-    lost = keeper._lost
+    start, state = keeper._start, keeper._start.trainer.state
     # The Trainer fails next if its best checkpoint does not exist.
-    if lost and not trainer.args.load_best_model_at_end:
-        if of_first_rank(keeper.ckpt, lost == state.best_model_checkpoint):
-            state.best_model_checkpoint = _put_best_back(keeper, trainer, lost)
-        keeper._lost = None
-    if keeper.ckpt.rank == 0 and not keeper._is_cut_short():
+    if start.lost and not start.trainer.args.load_best_model_at_end:
+        if of_first_rank(start.ckpt, start.lost == state.best_model_checkpoint):
+            state.best_model_checkpoint = _put_best_back(start, keeper._training.held, start.lost)
+        start.lost = None
+    if start.ckpt.rank == 0 and not start.is_cut_short:
         results.end(state.global_step, results.Output(_CHECKPOINTS))
 
 
-def _put_best_back(keeper: CheckpointCallback, trainer: Any, lost: str) -> str | None:
-    held = keeper._held
-    assert held is not None
-    if keeper._is_cut_short():
+def _put_best_back(start: Start, held: RankState, lost: str) -> str | None:
+    if start.is_cut_short:
         return None
+    trainer = start.trainer
     folder = os.path.join(trainer.args.output_dir, os.path.basename(lost))
     if of_first_rank(held.ckpt, _best.is_of_job(folder, trainer.state)):
         return folder
@@ -155,20 +154,19 @@ def _bring_best(folder: Path, state: Any) -> Path | None:
     return best
 
 
-def _begin(keeper: CheckpointCallback, step: int, folder: Path) -> None:
-    assert keeper.ckpt is not None
-    if keeper.ckpt.rank == 0:
+def _begin(start: Start, step: int, folder: Path) -> None:
+    if start.ckpt.rank == 0:
         results.begin(
-            *(keeper.ckpt, step, folder, results.Output(_CHECKPOINTS), _OUTDATED),
-            is_finished=not keeper._has_steps_left,
-            storage_options=keeper._open.get("storage_options"),
+            *(start.ckpt, step, folder, results.Output(_CHECKPOINTS), _OUTDATED),
+            is_finished=not start.has_steps_left,
+            storage_options=start.options.get("storage_options"),
         )
 
 
 @contextlib.contextmanager
 def beside_own(keeper: CheckpointCallback, trainer: Any) -> Iterator[None]:
     """Reports `output_dir` for the script's own callback. It writes no missing last model."""
-    destination = keeper._open["destination"]
+    destination = keeper._options["destination"]
     if trainer.is_world_process_zero():
         launcher.announce_own_callback(destination)
     if not launcher.is_run(destination):
@@ -181,18 +179,18 @@ def beside_own(keeper: CheckpointCallback, trainer: Any) -> Iterator[None]:
     def begin(restore: Callable[..., Any], *args: Any, **more: Any) -> Any:
         control = restore(*args, **more)
         present = set(folder.glob("checkpoint-*"))
-        _begin(keeper, trainer.state.global_step, folder)
+        _begin(keeper._start, trainer.state.global_step, folder)
         restored.update(set(folder.glob("checkpoint-*")) - present)
         return control
 
     def log(original: Callable[..., Any], *args: Any, **more: Any) -> Any:
         control = original(*args, **more)
-        _after_log(keeper, trainer)
+        _after_log(keeper)
         return control
 
     with wrapped(keeper, "on_train_begin", begin), wrapped(keeper, "on_log", log):
         yield
-    if not trainer.is_world_process_zero() or keeper._is_cut_short():
+    if not trainer.is_world_process_zero() or keeper._start.is_cut_short:
         return
     state = trainer.state
     last = folder_of(folder, state.global_step)

@@ -11,7 +11,7 @@ import pytest
 from accelerate import Accelerator
 
 import tierkeep
-from tierkeep._job.checkpointer import driver
+from tierkeep._job.parts import parts_of
 from tierkeep.accelerate import Keeper
 
 
@@ -27,7 +27,7 @@ def keeper_in_place(monkeypatch, tmp_path):
         step = len(steps) + 1
         kept = {} if project.total_limit else {"keep_every": 1}
         with Keeper(accelerator, run, **kept) as keeper:
-            driver(keeper.ckpt).find()  # Goes on without a restore.
+            parts_of(keeper.ckpt).restorer.find()  # Goes on without a restore.
             keeper.save(step)
         steps[Path(output_dir).absolute()] = step
         os.makedirs(output_dir, exist_ok=True)

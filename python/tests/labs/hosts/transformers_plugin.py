@@ -13,7 +13,7 @@ from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
 import tierkeep.transformers
-from tierkeep._job.checkpointer import driver
+from tierkeep._job.parts import parts_of
 
 
 class Noting(TrainerCallback):
@@ -38,7 +38,7 @@ def callback_in_place(monkeypatch):
         if folder and os.path.isdir(folder) and (saved := steps.get(os.path.realpath(folder))):
             shutil.copytree(saved[0], run)
             with tierkeep.Checkpointer(run, keep_every=1) as ckpt:
-                driver(ckpt).find(saved[1], rollback=True)
+                parts_of(ckpt).restorer.find(saved[1], rollback=True)
         callback = tierkeep.transformers.CheckpointCallback(run, every=1, keep_every=1)
         noting = Noting(run, steps)
         trainer.add_callback(noting)

@@ -27,11 +27,10 @@ from tierkeep._attached.megatron.choice import Asked
 from tierkeep._base.settings._address import run_key
 from tierkeep._base.settings._checks import switch
 from tierkeep._job import carried_files
-from tierkeep._job.checkpointer import driver
+from tierkeep._job.job import Job
 from tierkeep._job.managers import plan, run
 from tierkeep._job.patches import replaced, wrapped
 from tierkeep._restore._request import Request
-from tierkeep._run._driver import Driver
 from tierkeep._state import _markers
 from tierkeep._tierkeep import Found, join_path
 from tierkeep.errors import InvalidError
@@ -248,11 +247,11 @@ class _Trainer:
         state = self._state
         if _layout_of(found) != self._layout():
             raise _OtherShardsError
-        ours = driver(opened.ckpt)
+        ours = opened.job
         saved = {state.OBJECTS: b""}
         ours.fill_part(found, saved, [state.OBJECTS])
         objects = state.decode(saved[state.OBJECTS])
-        name = f"step {found.step} of {ours.name}"
+        name = f"step {found.step} of {ours.facts.run}"
         kind = self._checkpointing.CheckpointType.LOCAL
 
         def read(*_: Any, rank0: bool = False, sharded_state_dict: Any = None, **__: Any) -> Any:
@@ -267,7 +266,7 @@ class _Trainer:
                 raise _OtherShardsError
             _fill(ours, found, state.TENSORS, state.without_overlaps(shards.tensors))
             holders = state.holders_of(shards, self._data_parallel_group())
-            ours.prepare({state.TENSORS: state.marked(shards.tensors, holders), **saved})
+            ours.adopt({state.TENSORS: state.marked(shards.tensors, holders), **saved})
             return template.loaded(objects), name, False, kind
 
         settings = replaced(self._config.checkpoint, **_SETTINGS, override_ckpt_iteration=None)
@@ -385,7 +384,7 @@ def _check_settings(config: Any) -> None:
         )
 
 
-def _fill(ours: Driver, found: Found, entry: str, groups: list[dict[str, Any]]) -> None:
+def _fill(ours: Job, found: Found, entry: str, groups: list[dict[str, Any]]) -> None:
     """Fills the tensors in place. Only the first group is there on all ranks."""
     first, *others = groups
     request = Request(strict="state", include=[entry], cast=True)

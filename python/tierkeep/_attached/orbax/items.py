@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 from etils import epath
 
 from tierkeep._attached.orbax import trees
+from tierkeep._job.job import Job
 from tierkeep._job.managers.entries import fill_entries
-from tierkeep._run._driver import Driver
 from tierkeep._state import _markers
 from tierkeep._tierkeep import Found
 from tierkeep.errors import CorruptError
@@ -157,7 +157,7 @@ class Step:
                 return False
         return wanted.keys() == self.handlers.keys()
 
-    def read(self, wanted: Mapping[str, Wanted], driver: Driver) -> dict[str, Any]:
+    def read(self, wanted: Mapping[str, Wanted], job: Job) -> dict[str, Any]:
         """Restores the wanted items."""
         state = {}
         results = {}
@@ -165,7 +165,7 @@ class Step:
             if isinstance(target, trees.Target):
                 state[name], results[name] = self._tree(name).plan(target)
         if state:
-            state = fill_entries(driver, self.found, state)
+            state = fill_entries(job, self.found, state)
         items = {}
         for name, target in wanted.items():
             if isinstance(target, trees.Target):

@@ -28,8 +28,7 @@ from tierkeep._attached import maxtext
 from tierkeep._attached.orbax import items, trees
 from tierkeep._base.settings._address import run_key
 from tierkeep._cluster.ranks.identity import detect
-from tierkeep._job import job, launcher
-from tierkeep._job.checkpointer import driver
+from tierkeep._job import launcher, signals
 from tierkeep._job.managers import base, plan, run
 from tierkeep.errors import InvalidError
 from tierkeep.orbax import _cleanup, _compat
@@ -87,7 +86,7 @@ class Manager(base.Manager):
         # Each rank reads one manifest, unless the job has lost ranks.
         has_shrunk = len(found.other_ranks) >= opened.ckpt.world_size
         shards = [found, *found.others()] if has_shrunk and opened.ckpt.rank == 0 else [found]
-        files = driver(opened.ckpt).decide(lambda: items.files_in(shards), items.merged)
+        files = opened.job.decide(lambda: items.files_in(shards), items.merged)
         self._shown = items.Step(found, files)
 
     def native_steps(self) -> list[int]:
@@ -113,7 +112,7 @@ class Manager(base.Manager):
             self._inner.wait_until_finished()
 
     def handles_sigterm(self) -> bool:
-        return job.has_native_sigterm_handler() and _compat.has_preemption_service()
+        return signals.has_native_sigterm_handler() and _compat.has_preemption_service()
 
     def is_preempted(self, step: int) -> bool:
         # JAX names the step after the last one that it was asked about, which a script may skip.
@@ -167,7 +166,7 @@ class Manager(base.Manager):
         """Restores items of `step`."""
         opened = run.of(self)
         assert opened is not None
-        restored = step.read(wanted, driver(opened.ckpt))
+        restored = step.read(wanted, opened.job)
         run.note_load(self, step.number)
         if step is self.added() and step.is_covered_by(wanted):
             if opened.is_found_native:
@@ -179,7 +178,7 @@ class Manager(base.Manager):
                 again = dict(wanted)
                 for name in filter(step.is_tree, restored):
                     again[name] = trees.target_like(restored[name])
-                reader = driver(opened.ckpt)
+                reader = opened.job
                 self._save_resumed = lambda: save_natively(step.read(again, reader))
                 _compat.before_threads_end(self._at_exit, os.getpid())
         return restored
@@ -221,7 +220,7 @@ class Manager(base.Manager):
     def is_stopping(self) -> bool:
         """Whether a single process has had a stop signal. JAX reports those of several."""
         opened = run.of(self)
-        return opened is not None and opened.ckpt.world_size == 1 and opened.job.has_signal
+        return opened is not None and opened.ckpt.world_size == 1 and opened.job.facts.has_signal
 
     # -- saving ------------------------------------------------------------------------------
 

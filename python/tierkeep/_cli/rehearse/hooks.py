@@ -24,7 +24,8 @@ from tierkeep._base.settings import _address, _launchers
 from tierkeep._base.settings._checks import setting
 from tierkeep._cli.rehearse import digest, scratch, source
 from tierkeep._cli.rehearse.scratch import plan, report
-from tierkeep._job.checkpointer import Checkpointer, driver
+from tierkeep._job.checkpointer import Checkpointer
+from tierkeep._job.parts import parts_of
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._saves import most_durable
 from tierkeep._state.torch._hooks import uncompiled
@@ -298,7 +299,7 @@ def install() -> None:
 
     @wrap(Checkpointer, "save")
     def save(original: Any, ckpt: Checkpointer, step: int, state: Any, **more: Any) -> Any:
-        trained = number = driver(ckpt).note_step(step)
+        trained = number = parts_of(ckpt).saver.note_step(step)
         if type(state) is dict and "pytorch-lightning_version" in state:
             trained = state["global_step"]  # `CheckpointIO` numbers a step's second file higher.
         real = process.offer(ckpt, trained, state, lambda: original(ckpt, step, state, **more))

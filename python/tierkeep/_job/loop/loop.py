@@ -12,17 +12,21 @@ from __future__ import annotations
 
 import enum
 import logging
+import signal
+import weakref
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple, Protocol
 
 from tierkeep._base import _status
+from tierkeep._base._advice import WayIn
 from tierkeep._base._facts import Restored
 from tierkeep._base.settings._checks import flag, numbers
 from tierkeep._job import edits, launcher
 from tierkeep._job.decisions import Action
-from tierkeep._job.job import Job
+from tierkeep._job.job import Job, Saves
 from tierkeep._job.loop.old_arrays import OldArrays
-from tierkeep._run._driver import Driver
+from tierkeep._job.parts import parts_of
+from tierkeep._run import _abort, _stop
 from tierkeep._state import _script
 from tierkeep._state._types import MISSING
 from tierkeep._tierkeep import Save
@@ -35,7 +39,7 @@ _FINISHED = "tierkeep:finished"
 _ADVICE = "call loop.finish() before you leave the loop, if the run is to end for good"
 
 
-class _Checkpointer(Protocol):
+class _Checkpointer(Saves, Protocol):
     """The public members of `Checkpointer` that a loop uses."""
 
     @property
@@ -44,8 +48,6 @@ class _Checkpointer(Protocol):
     def world_size(self) -> int: ...
     def restore(self, state: Any) -> Restored | None: ...
     def save(self, step: int, state: Any, *, metrics: Any, tags: Any) -> Save: ...
-    def wait_all(self) -> None: ...
-    def close(self) -> None: ...
 
 
 class Limit(NamedTuple):
@@ -76,7 +78,6 @@ class Loop:
     def __init__(
         self,
         ckpt: _Checkpointer,
-        driver: Driver,
         state: Any,
         limit: Limit,
         data: Any,
@@ -88,13 +89,13 @@ class Loop:
         from tierkeep._job.loop.progress import Progress
 
         self._ckpt = ckpt
-        self._driver = driver
+        self._parts = session, restorer, _ = parts_of(ckpt)
         self._accumulate = accumulate
         self._batches = Batches(data)
         self._saves = not flag(restore.get("read_only"))
         #: Whether `tierkeep run` has started the script for this run, and waits for its reports.
-        self._is_launched = self._saves and launcher.is_launched() and launcher.is_run(driver.name)
-        self._job = Job(ckpt, driver)
+        self._is_launched = self._saves and launcher.is_launched() and launcher.is_run(session.name)
+        self._job = Job(ckpt, WayIn.LOOP)
         if self._is_launched:
             restore = _with_rollback_of_launcher(restore)
             launcher.begin()
@@ -107,24 +108,23 @@ class Loop:
                 f"the state is a {type(state).__name__}, which has no place for the position in "
                 'the data: pass a dict, as in {"model": model}'
             )
-        ranks = (ckpt.rank, ckpt.world_size)
-        self._progress = Progress(state, data, accumulate or 1, ranks, driver)
+        self._progress = Progress(state, data, accumulate or 1, session)
         if limit.epochs is not None:
             self._length("epochs=")
         #: Whether the step has the last batch of an epoch of this rank's data.
         self._has_last_batch = False
         self._has_wrong_length = self._is_beyond_epochs = False
         if self._saves:
-            driver.save_beside(self._progress.values, self._progress.objects(), _ADVICE)
+            self._save_beside(self._progress.objects())
 
         self.restored: Restored | None = ckpt.restore(state, **restore)
-        driver.script.trainable.end_setup()
+        restorer.trainable.end_setup()
         self.start: int = self.restored.step if self.restored else 0
         self._state = self.restored.state if self.restored else state
         self._arrays = OldArrays(self._state)
         self._must_be_read = self._state is not state and bool(self._arrays)
-        record = driver.script.saved_record if self.restored else None
-        self._progress.load(record, self.start, driver.script.seeds)
+        record = restorer.script.saved_record if self.restored else None
+        self._progress.load(record, self.start, restorer.script.seeds)
         self.total: int = self._enter_data(limit)
         self._progress.forget_saved()
         self._check_edits(str(tuple(limit)), record)
@@ -132,8 +132,23 @@ class Loop:
         if self._phase is _Phase.FINISHED:
             self._report_finish()
         elif self._saves:
-            self._job.report_start(self.start)
-            self._job.listen()
+            self._job.start(self.start, takes_ctrl_c=False)
+
+    def _save_beside(self, objects: list[Any]) -> None:
+        """Until `close`, each save has the values of the progress, which cover `objects`."""
+        session, restorer, saver = self._parts
+        script = weakref.ref(restorer.script)
+
+        def release() -> None:
+            if (alive := script()) is not None:
+                alive.loop = None  # The data's workers end with its iterator.
+            objects.clear()
+
+        restorer.script.loop = self._progress.values
+        restorer.missing.beside = objects
+        saver.advice = _ADVICE
+        session.store_once.expects_rank_0 = True  # All ranks save the same steps.
+        session.changes.make(release, lambda: release)
 
     @property
     def state(self) -> Any:
@@ -218,21 +233,23 @@ class Loop:
                 f"this loop was left in step {self._progress.step}, which may be half done: call "
                 "ckpt.loop again, which restores the newest checkpoint"
             )
+        saver = self._parts.saver
         if self._saves:
-            self._job.take_ctrl_c()
-            self._driver.left_step.follow(self._note_if_left)
+            saver.listener.take_ctrl_c()
+            saver.left_step.follow(self._note_if_left)
         try:
             while len(self):
                 yield self._begin_step()
                 self._end_step()
-            self._job.stop_if_interrupted(self._progress.step)
+            if _stop.first_signal() == signal.SIGINT:  # It came during the last step.
+                self._job.stop(self._progress.step)
         finally:
-            self._job.release_ctrl_c()
+            saver.listener.release_ctrl_c()
             self._note_if_left()
 
     def _note_if_left(self) -> None:
-        if self._phase is _Phase.IN_STEP and self._saves and self._driver.is_usable:
-            self._driver.left_step.note(self._progress.step, self._state, self._metrics)
+        if self._phase is _Phase.IN_STEP and self._saves and self._parts.session.is_usable:
+            self._parts.saver.left_step.note(self._progress.step, self._state, self._metrics)
 
     def _length(self, user: str) -> int:
         """The number of batches in an epoch of this rank's data, which `user` needs."""
@@ -298,11 +315,13 @@ class Loop:
         if not self._saves:
             return
         earlier = (record.inputs or {}).get(edits.LIMITS) if record else None
-        self._driver.script.record_inputs({edits.LIMITS: edits.with_limit(earlier or (), limit)})
+        self._parts.restorer.script.record_inputs(
+            {edits.LIMITS: edits.with_limit(earlier or (), limit)}
+        )
         is_beyond = self.start > self.total or self._is_beyond_epochs
         is_stage = is_beyond and edits.is_earlier_stage(earlier, limit)
         is_finished = self.start >= self.total or self._was_finished()
-        edits.report(self._driver, self.start, is_finished=is_finished and not is_stage)
+        edits.report(self._job, self.start, is_finished=is_finished and not is_stage)
 
     def _first_phase(self) -> _Phase:
         warn = logger.warning if self._ckpt.rank == 0 else logger.debug
@@ -320,7 +339,7 @@ class Loop:
                 *(self.total, self.start, self.start),
             )
         elif self._saves and self.restored and self.start == self.total:
-            self._job.report_finished(self.start)
+            self._job.start(self.start, is_finished=True)
         return _Phase.BETWEEN_STEPS if self.start < self.total else _Phase.FINISHED
 
     def _begin_step(self) -> Any:
@@ -378,11 +397,11 @@ class Loop:
             self._save()
         elif step == self.start + 1:
             self._progress.values()  # Raises now what a save would raise hours later.
-            self._driver.skip(self._state)
+            self._parts.saver.skip(self._state)
 
     def _save_last(self, tags: list[str] | None = None) -> None:
         if self._saves:
-            self._driver.end_with(self._progress.step)
+            _abort.end_with(self._parts.session, self._progress.step)
             self._save(tags)
 
     def _save(self, tags: list[str] | None = None) -> None:

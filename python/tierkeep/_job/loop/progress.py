@@ -24,10 +24,10 @@ from tierkeep._job.loop import old_record
 from tierkeep._job.loop.epochs import Epochs, Report, agreed, steps_for
 from tierkeep._job.loop.other_loaders import OtherLoaders
 from tierkeep._restore._builder import without_tensors
-from tierkeep._run._driver import Driver
+from tierkeep._run._session import Session
 from tierkeep._state import _tree
 from tierkeep._state._rng import Rng, for_other_rank, separate
-from tierkeep._state._script import Record
+from tierkeep._state._script import Record, only_record
 from tierkeep._state.torch import _rates
 from tierkeep.errors import InvalidError
 
@@ -43,24 +43,27 @@ def _note_loader(others: OtherLoaders, objects: list[Any], reader: Reader) -> No
 class Progress:
     """Create it before the restore, and call `load` after it."""
 
-    def __init__(
-        self, state: Any, data: Any, accumulate: int, ranks: tuple[int, int], driver: Driver
-    ) -> None:
-        self._rank, self._world_size = ranks
+    def __init__(self, state: Any, data: Any, accumulate: int, session: Session) -> None:
+        self._rank, self._world_size = session.rank, session.world_size
         self._accumulate = accumulate
-        self._driver = driver
+        self._session = session
         objects = [live for _, live in _tree.leaves(state, tensors=False)]
         self._in_state = set(map(id, objects))
         self._schedulers = [_rates.unwrapped(one) for one in objects if _rates.is_scheduler(one)]
         self._rng = None if any(isinstance(live, Rng) for live in objects) else Rng()
         self._generators = Generators(data)
-        self._others = OtherLoaders(driver.changes, parts_of(data).values())
+        self._others = OtherLoaders(session.changes, parts_of(data).values())
         self._objects: list[Any] = []
         self._first_numbers: dict[str, Any] = {}
         self.data: Data | None = None
         if data is not None:
             self._first_numbers = self._generators.watcher()()
-            context = Context(self._generators, self._in_state, driver.changes, driver.check_beside)
+            context = Context(
+                self._generators,
+                self._in_state,
+                session.changes,
+                functools.partial(_check, session),
+            )
             on_loader = functools.partial(_note_loader, self._others, self._objects)
             context = context._replace(on_loader=on_loader)
             self.data = Data(reader_of(data, context), is_first_rank=self._rank == 0)
@@ -111,7 +114,7 @@ class Progress:
 
     def _check(self, details: dict[str, Any], name: str) -> None:
         try:
-            self._driver.check_beside(details)
+            _check(self._session, details)
         except InvalidError as error:
             raise InvalidError(
                 f"loop cannot store the position of the {name}. Let its state_dict return only "
@@ -169,7 +172,7 @@ class Progress:
         def judge(reports: list[Any]) -> tuple[int, ...]:
             return dataclasses.astuple(agreed([Report(*report) for report in reports], saved))
 
-        answer = self._driver.decide(lambda: own, judge) if with_all_ranks else judge([own])
+        answer = self._session.decide(lambda: own, judge) if with_all_ranks else judge([own])
         self.epochs = Epochs(*answer)
         return self.epochs
 
@@ -234,5 +237,10 @@ class Progress:
             return {}
         if isinstance(record.loop, str):
             return old_record.members(record.loop, self._first_numbers)
-        members: dict[str, Any] = without_tensors(record.loop, self._driver.allow_pickle)
+        members: dict[str, Any] = without_tensors(record.loop, self._session.allow_pickle)
         return members
+
+
+def _check(session: Session, values: dict[str, Any]) -> None:
+    """Raises the `InvalidError` that a save with these values beside the state would raise."""
+    session.handle.examine(only_record(values))

@@ -6,20 +6,20 @@ import glob
 from typing import Any
 
 from tierkeep._cluster.ranks.identity import detect
+from tierkeep._job.job import Job
 from tierkeep._restore._request import Request
-from tierkeep._run._driver import Driver
 from tierkeep._state import _markers, _script
 from tierkeep._tierkeep import Found, join_path
 
 
-def fill_entries(driver: Driver, found: Found, state: dict[str, Any], *, cast: bool = False) -> Any:
+def fill_entries(job: Job, found: Found, state: dict[str, Any], *, cast: bool = False) -> Any:
     """Returns the filled state."""
     # Another number of ranks causes a warning about all per-rank values that are not excluded.
     # Other restores exclude nothing, which is faster.
     is_resized = len(found.other_ranks) + 1 != detect(None, None).world_size
     excluded = _other_entries(found, state) if is_resized else None
     request = Request(strict="state", exclude=excluded, cast=cast)
-    restored = driver.fill(found, state, request, internal=list(state))
+    restored = job.fill(found, state, request, internal=list(state))
     assert restored is not None
     return restored.state
 

@@ -23,9 +23,10 @@ from pathlib import Path
 
 from tierkeep._base import _status
 from tierkeep._base.settings._address import is_url
-from tierkeep._job.checkpointer import Checkpointer, driver
+from tierkeep._job.checkpointer import Checkpointer
 from tierkeep._job.managers.base import Manager
 from tierkeep._job.native import RollbackPoint
+from tierkeep._job.parts import parts_of
 from tierkeep._run._rollback import Rollback, log_repeat
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
 
@@ -94,7 +95,7 @@ class Pending:
         self._request = request
         self._step = request.step
         self._ckpt = ckpt
-        self._driver = driver(ckpt)
+        self._session, self._restorer, _ = parts_of(ckpt)
 
     def clear_folder(self, manager: Manager, newest: int, *, needs_native: bool) -> Rollback:
         """Moves the later native steps aside. Returns the request for the run, which is at
@@ -105,7 +106,7 @@ class Pending:
                 "--rollback-to does not apply to a job with several checkpoint managers: move the "
                 f"steps after {self._step} out of each one's folder, and start without the flag"
             )
-        is_native = self._driver.decide(None, lambda _: self._clear(manager, newest))
+        is_native = self._session.decide(None, lambda _: self._clear(manager, newest))
         manager.reload()
         if self._has_later_steps(manager):  # Another node may have a folder of its own.
             raise self._left_to_user(manager, "a node still has them")
@@ -132,8 +133,8 @@ class Pending:
                 manager.make_folder(_ASIDE)
                 self._mark(manager).touch()
 
-        self._driver.decide(None, mark)
-        self._driver.script.record_rollbacks([str(self._request)])
+        self._session.decide(None, mark)
+        self._restorer.script.record_rollbacks([str(self._request)])
 
     def _clear(self, manager: Manager, newest: int) -> bool:
         """Returns whether the job needs a native step, because the run lacks the requested one."""
@@ -170,7 +171,7 @@ class Pending:
                 return False
             return is_ahead
 
-        return bool(self._driver.decide(manager.newest_native, judge))
+        return bool(self._session.decide(manager.newest_native, judge))
 
     def _mark(self, manager: Manager) -> Path:
         checksum = hashlib.sha256(os.fsencode(str(self._request))).hexdigest()[:16]

@@ -19,7 +19,6 @@
 from __future__ import annotations
 
 import atexit
-import functools
 import json
 import logging
 import sys
@@ -30,14 +29,16 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from tierkeep._base._advice import WayIn
 from tierkeep._base.settings._address import is_url
-from tierkeep._job import decisions, edits, job, launcher, results
-from tierkeep._job.checkpointer import Checkpointer, driver
+from tierkeep._job import decisions, edits, launcher, results, signals
+from tierkeep._job.checkpointer import Checkpointer
 from tierkeep._job.decisions import Action, Origin
+from tierkeep._job.job import Job
 from tierkeep._job.managers import choice, plan, rollback
 from tierkeep._job.managers.base import Manager
 from tierkeep._job.managers.choice import Offer
 from tierkeep._job.native import NativeRecord
-from tierkeep._run import _rollback
+from tierkeep._job.parts import parts_of
+from tierkeep._run import _abort, _rollback
 from tierkeep._run._atexit import failing_the_process
 from tierkeep._state import _markers, _non_finite
 from tierkeep._tierkeep import Found, fail_at_exit
@@ -65,18 +66,16 @@ class Run:
     def __init__(self, asked: plan.Plan, first: Manager) -> None:
         self._plan = asked
         self.ckpt = Checkpointer(**_options(asked, first))
-        self._driver = driver(self.ckpt)
-        self.job = job.Job(
-            self.ckpt, self._driver, has_default_signals="stop_signals" not in asked.options
-        )
-        self._driver.advisor.way_in = WayIn.ATTACHED
-        self._driver.expect_unsaved_steps()
-        self._driver.missing.close()
+        self.job = Job(self.ckpt, WayIn.ATTACHED)
+        self._session, self._restorer, self._saver = parts_of(self.ckpt)
+        self._saver.listener.are_defaults = "stop_signals" not in asked.options
+        self._saver.expect_unsaved_steps()
+        self._restorer.missing.close()
         self._begin()
         #: The request of `--rollback-to`, until the first step after it.
         self._pending: rollback.Pending | None = None
         request = _rollback.parse(launcher.rollback_to())
-        if request is not None and self._driver.is_pending(request, self._found):
+        if request is not None and self._restorer.is_pending(request, self._found):
             self._pending = rollback.Pending(request, self.ckpt)
         #: The folder of the manager that the run belongs to.
         self._folder: str | None = self._recorded("folder")
@@ -92,7 +91,7 @@ class Run:
         atexit.register(self._at_exit)
 
     def _begin(self, request: _rollback.Rollback | None = None) -> None:
-        self._found = self._driver.find(rollback_to=request)
+        self._found = self.job.find(rollback_to=request)
         self._newest = None if self._found is None else self._found.step
         self._is_shown = False
         self._has_trained = False
@@ -128,18 +127,18 @@ class Run:
             self._begin()
         if self._found is not None:
             self._has_met_owner = True
-            self._choose(manager, self._found.step)
+            self._choose(manager)
         if self._may_be_only_here(manager) and (last := manager.newest_native()) is not None:
             self._note_native(manager, last)
 
-    def _choose(self, manager: Manager, ours: int) -> None:
+    def _choose(self, manager: Manager) -> None:
         needs_native = bool(self._recorded("needs_native"))
         native = rollback.ManagerSteps(manager, needs_native=needs_native)
         unusable = set(self._abandoned)
         if not manager.has_complete_steps and (newest := manager.newest_native()) is not None:
             unusable.add(newest)
         record = NativeRecord(self.is_found_native, needs_native, unusable)
-        start = self.job.begin(ours, native, record=record)
+        start = self.job.choose(self._found, native, record=record)
         self._is_shown = start.origin is Origin.OURS
         if start.abandoned is not None:
             self._abandoned.update(start.abandoned)
@@ -170,7 +169,7 @@ class Run:
             return None
         if not any(info.step == step and info.complete for info in self.ckpt.steps()):
             return None
-        return self._driver.reader().choose_for(self.ckpt.rank, step)
+        return self.job.reader().choose_for(self.ckpt.rank, step)
 
     # -- saving ------------------------------------------------------------------------------
 
@@ -185,12 +184,12 @@ class Run:
             # A stop needs all managers. With several, it stays the framework's job.
             self._is_listening |= not self._needs_native
             if self._is_listening:
-                self.job.take_ctrl_c()
-            is_preempted = functools.partial(manager.is_preempted, step)
-            action = self.job.after_step(
-                step, may_stop=self._is_listening, is_preempted=is_preempted
-            )
+                self._saver.listener.take_ctrl_c()
+            action = self.job.after_step(step, may_stop=self._is_listening)
             self._stops = action is Action.SAVE_AND_STOP
+            if self._is_listening and not self._stops and manager.is_preempted(step):
+                self._stops = True
+                _abort.end_with(self._session, step)  # All ranks wait for it, so none may skip it.
             self._is_due = action is Action.SAVE or step == self._replacing
         return self._is_due or self._stops
 
@@ -248,16 +247,16 @@ class Run:
         """A job may abort on such a native step before it offers another. The run can take it back
         from there only if it has that step too.
         """
-        if self._driver.decide(lambda: _non_finite.may_be_in(state), any):
+        if self.job.decide(lambda: _non_finite.may_be_in(state), any):
             self._store(step, lambda: state, is_native=True)
 
     def _store(self, step: int, state: Callable[[], dict[str, Any]], *, is_native: bool) -> None:
         if self._stored is not None and self._stored.step == step:
             if not (is_native and self._stored.is_native):
                 return
-            self._driver.replace(step)  # The script overwrites its native step.
+            self._saver.second_saves.replace(step)  # The script overwrites its native step.
         self._stored = _Saved(step, is_native)
-        self._driver.begin_stall()
+        self._saver.begin_stall()
         record = {
             "folder": self._folder,
             "is_native": is_native,
@@ -267,7 +266,7 @@ class Run:
             record["abandoned"] = json.dumps(sorted(self._abandoned))
         self.ckpt.save(step, {**state(), RECORD: record})
         if step == self._replacing:
-            self._driver.promote(step)
+            self._session.handle.promote(step)
 
     def _accepts(self, manager: Manager, step: int) -> bool:
         """Whether `step` of `manager` belongs into the run. If so, makes it the newest."""
@@ -296,7 +295,7 @@ class Run:
             self._replacing = step
         if offer is Offer.ROLLBACK:
             self.warn(f"the job has gone back: tierkeep abandons its steps from {step} on")
-            self._driver.replace(step)
+            self._saver.second_saves.replace(step)
             self._replacing = step
             self._decided = None
             self._stored = None
@@ -319,11 +318,11 @@ class Run:
                 return []
             return [number for number in manager.native_steps() if number >= step]
 
-        later = self._driver.decide(None, later_steps)
+        later = self.job.decide(None, later_steps)
         if self._has_left_non_finite or not self._abandoned.issuperset(later):
             self._replacing = step
         self._abandoned.update(later)
-        self._driver.watch_for_abort()
+        _abort.watch(self._session)
 
     def _is_owner(self, manager: Manager, step: int) -> bool:
         if manager.folder == self._folder:
@@ -383,23 +382,23 @@ class Run:
         for manager in list(_managers):
             manager.wait()
         # torchrun kills the other ranks soon after the first one has exited.
-        self._driver.decide(None, lambda _: None)
+        self.job.decide(None, lambda _: None)
 
     def leave(self, manager: Manager) -> None:
         """Closes the run with the manager that has saved to it, or that should have."""
-        has_edits = bool(self._driver.new_settings.edits)
+        has_edits = bool(self._restorer.new_settings.edits)
         if (manager.has_offered or has_edits) and manager.folder == self._folder:
             self.close(sys.exc_info()[1])
 
     def close(self, error: BaseException | None) -> None:
         """Waits for the durable tiers, unless `error` ends the job."""
         self._forget()
-        is_clean = job.is_success(error)
+        is_clean = decisions.is_success(error)
         loaded = _loaded.get(self._folder or "", _NOTHING)
         if is_clean and not self._has_trained and loaded != _NOTHING:
-            self.job.report_untrained(loaded)
+            self._session.status.untrained(loaded)
             try:
-                edits.report(self._driver, loaded, is_finished=not self.job.has_signal)
+                edits.report(self.job, loaded, is_finished=not self.job.facts.has_signal)
             except MismatchError:
                 self.ckpt.close()
                 fail_at_exit()  # The manager may be closing in `__del__`, which ignores errors.
@@ -438,7 +437,7 @@ class Run:
         results.end(ours.step, results.Output(["*"], kept))
 
     def _at_exit(self) -> None:
-        if self._driver.is_usable:
+        if self._session.is_usable:
             with failing_the_process():
                 self.close(getattr(sys, "last_value", None))
 
@@ -538,6 +537,6 @@ def _others(manager: Manager) -> list[Manager]:
 def _options(asked: plan.Plan, manager: Manager) -> dict[str, Any]:
     usual = {
         "every": launcher.default_every(asked.options),
-        "stop_signals": job.default_signals(with_sigterm=not manager.handles_sigterm()),
+        "stop_signals": signals.defaults(with_sigterm=not manager.handles_sigterm()),
     }
     return {**usual, **asked.options}
