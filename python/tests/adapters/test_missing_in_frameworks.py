@@ -10,7 +10,7 @@ import weakref
 import pytest
 import torch
 
-from tierkeep._state import _missing
+from tierkeep._run.checks import missing as _missing
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from tierkeep._cluster.nodes import domains
 from tierkeep._cluster.nodes.protection import NodeMemory, Protection, choose
 from tierkeep._run import _supervisor
-from tierkeep._run._cost import DefaultCost
+from tierkeep._run.checks.schedule import DefaultCost
 from tierkeep._state._size import bytes_at_least
 
 GB = 1 << 30

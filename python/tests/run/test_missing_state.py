@@ -15,7 +15,8 @@ import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import tierkeep
-from tierkeep._state import _missing, _variables
+from tierkeep._run.checks import missing as _missing
+from tierkeep._state import _variables
 
 Log = pytest.LogCaptureFixture
 State = dict[str, Any]

@@ -18,7 +18,7 @@ from torch import nn
 from transformers import Trainer, TrainingArguments
 
 import tierkeep
-from tierkeep._run._fingerprint import Fingerprint
+from tierkeep._run.checks.fingerprint import Fingerprint
 from tierkeep.accelerate import Keeper
 from tierkeep.torch import training_state
 from tierkeep.transformers import CheckpointCallback

@@ -19,10 +19,9 @@ from tierkeep._restore._copy_plan import facts_of
 from tierkeep._restore._objects import Objects
 from tierkeep._restore._pickled import Pickled
 from tierkeep._state import _encoded, _gaps, _jax, _markers, _nnx, _omegaconf, _tree, _types
-from tierkeep._state._left_out import is_copy
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._tree import is_object, is_tensor
-from tierkeep._state._types import MISSING
+from tierkeep._state._types import MISSING, is_copy
 from tierkeep._state.torch import _tensors, _wrappers
 from tierkeep.errors import MismatchError
 

@@ -13,7 +13,7 @@ from tierkeep._base.settings._address import anywhere
 from tierkeep._base.settings._checks import count, names
 from tierkeep._restore._builder import Builder, collector_paused
 from tierkeep._restore._saved_shards import SavedShards
-from tierkeep._run._beginning import warn_of_other_tools
+from tierkeep._run.checks.other_tools import warn_of_other_tools
 from tierkeep._state import _encoded, _markers
 from tierkeep._state._paths import Include, Keys
 from tierkeep._state._script import split_record

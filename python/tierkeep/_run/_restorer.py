@@ -34,16 +34,16 @@ from tierkeep._restore._trainable import Repeats
 from tierkeep._restore._upload import Row
 from tierkeep._run import _abort, _early, _rollback
 from tierkeep._run._after_stop import AfterStop, stopped_at
-from tierkeep._run._beginning import begins_new, warn_of_newer, warn_of_other_tools
 from tierkeep._run._new_settings import NewSettings
 from tierkeep._run._optimizer_guard import FENCE_SECONDS
-from tierkeep._run._rank_check import RankCheck
 from tierkeep._run._saves import Saves
 from tierkeep._run._session import Session
 from tierkeep._run._sources import Sources, is_newest_of_job
+from tierkeep._run.checks.left_out import LeftOut
+from tierkeep._run.checks.missing import MissingState
+from tierkeep._run.checks.other_tools import begins_new, warn_of_newer, warn_of_other_tools
+from tierkeep._run.checks.ranks import RankCheck
 from tierkeep._state import _tree
-from tierkeep._state._left_out import LeftOut
-from tierkeep._state._missing import MissingState
 from tierkeep._state._paths import Exclude, Include
 from tierkeep._state._script import Script, Values, split_record
 from tierkeep._state.torch import _fsdp1, _late_ddp, _loader_start

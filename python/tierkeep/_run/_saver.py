@@ -15,9 +15,8 @@ from tierkeep._base.settings._checks import integer, numbers, words
 from tierkeep._run import _abort, _stop
 from tierkeep._run._after_stop import is_mark, left_tags, stop_tag
 from tierkeep._run._agreement import Agreement
-from tierkeep._run._best import BestSteps
 from tierkeep._run._capacity import CapacityCheck
-from tierkeep._run._cost import DefaultCost
+from tierkeep._run._kept import BestSteps
 from tierkeep._run._left_step import Left, LeftStep
 from tierkeep._run._optimizer_guard import Guarded
 from tierkeep._run._policy import KEPT, Policy
@@ -33,6 +32,7 @@ from tierkeep._run._second_save import Change, SecondSaves
 from tierkeep._run._session import IDLE_SECONDS, Session
 from tierkeep._run._skips import Skips
 from tierkeep._run._update_wait import UpdateWait
+from tierkeep._run.checks.schedule import DefaultCost
 from tierkeep._state import _jax
 from tierkeep._tierkeep import Save
 from tierkeep.errors import BugError, DeadlineError, FencedError, InvalidError, TierkeepError

@@ -224,3 +224,10 @@ def make_torch(saved: _markers.TorchDtype | _markers.TorchSize | _markers.TorchD
     if not isinstance(dtype, torch.dtype):
         raise InvalidError(f"torch {torch.__version__} has no dtype {saved.name!r}")
     return dtype
+
+
+def is_copy(live: Any) -> bool:
+    """Whether `live` looks like the result of an optimizer's or a scheduler's `state_dict()`."""
+    if not isinstance(live, dict):
+        return False
+    return live.keys() == {"state", "param_groups"} or {"last_epoch", "_step_count"} <= live.keys()

@@ -12,7 +12,8 @@ from typing import Any
 
 from tierkeep._job import overrides
 from tierkeep._job.patches import replaced
-from tierkeep._state import _markers, _missing
+from tierkeep._run.checks.missing import Framework
+from tierkeep._state import _markers
 from tierkeep._state._paths import Keys
 from tierkeep._state.torch import _ddp
 from tierkeep.errors import InvalidError
@@ -76,7 +77,7 @@ def state_of(
     return state, rest
 
 
-def framework_of(trainer: Any) -> _missing.Framework:
+def framework_of(trainer: Any) -> Framework:
     """For the check for missing state. Call it before a callback has replaced a scheduler."""
     schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
 
@@ -87,7 +88,7 @@ def framework_of(trainer: Any) -> _missing.Framework:
         callbacks = [one for one in trainer.callbacks if _host.is_overridden("state_dict", one)]
         return [module.optimizers(), trainer.datamodule, *schedulers, *callbacks]
 
-    return _missing.Framework(
+    return Framework(
         "Save {} in the hook on_save_checkpoint, and load it in on_load_checkpoint",
         saves,
         is_trainer=True,

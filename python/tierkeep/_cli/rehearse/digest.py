@@ -18,7 +18,8 @@ import types
 from collections.abc import Iterator
 from typing import Any
 
-from tierkeep._state import _encoded, _jax, _markers, _missing, _sharded, _tree, _types, _variables
+from tierkeep._run.checks import missing
+from tierkeep._state import _encoded, _jax, _markers, _sharded, _tree, _types, _variables
 from tierkeep._state._paths import Keys
 from tierkeep._state._rng import imported_states
 from tierkeep._state.torch import _data_position, _tensors
@@ -299,7 +300,7 @@ def unsaved(state: Any, inside: Digest) -> list[str]:
     """The optimizers, schedulers and modules that `state` lacks. `inside` is its digest."""
     return [
         name
-        for name, kind, has_other in _missing.unsaved(state)
+        for name, kind, has_other in missing.unsaved(state)
         # A framework may hand over a copy, under other names or as bytes.
         if kind in _SIGNS
         if (has_other and kind != "module") or not any(_SIGNS[kind] in path for path in inside)

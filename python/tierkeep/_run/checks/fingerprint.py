@@ -1,4 +1,4 @@
-"""Checksums of the values in a live state that replicas must have in common (`_rank_check`).
+"""Checksums of the values in a live state that replicas must have in common (`ranks.py`).
 
 Values that differ in any data-parallel job are skipped: buffers of modules, the seeds that loaders
 draw for their workers, and single floats outside objects, such as a loss or a time. The generators

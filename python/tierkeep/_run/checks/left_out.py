@@ -18,6 +18,7 @@ from typing import Any
 from tierkeep._base._changes import Changes
 from tierkeep._state import _encoded, _jax, _nnx, _tree, _types
 from tierkeep._state._paths import Keys, place
+from tierkeep._state._types import is_copy
 from tierkeep._state.torch import _data_position
 from tierkeep._state.torch._gradients import Gradients
 
@@ -46,13 +47,6 @@ def _warn_of_static(keys: Keys, why: str) -> None:
         place(keys),
         why,
     )
-
-
-def is_copy(live: Any) -> bool:
-    """Whether `live` looks like the result of an optimizer's or a scheduler's `state_dict()`."""
-    if not isinstance(live, dict):
-        return False
-    return live.keys() == {"state", "param_groups"} or {"last_epoch", "_step_count"} <= live.keys()
 
 
 class LeftOut:

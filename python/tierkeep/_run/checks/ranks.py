@@ -33,8 +33,8 @@ from tierkeep._base.settings._address import is_url
 from tierkeep._cluster.ranks.entries import SharedEntries
 from tierkeep._cluster.ranks.group import listed
 from tierkeep._cluster.ranks.store import until
-from tierkeep._run._fingerprint import Fingerprint
 from tierkeep._run._session import Session
+from tierkeep._run.checks.fingerprint import Fingerprint
 from tierkeep._state._paths import Exclude, Include, Keys, place
 from tierkeep._state._rng import positions
 from tierkeep._state._script import Script

@@ -1,0 +1,1 @@
+"""The checks that warn about a run."""
