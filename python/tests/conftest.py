@@ -135,7 +135,7 @@ def own_exit_code() -> None:
 def _silence_finalizers() -> None:
     """They warn of unsaved steps on whichever thread the garbage collector runs, at any time."""
     for ckpt in list(_atexit._open):
-        parts_of(ckpt).saver.expect_unsaved_steps()
+        parts_of(ckpt).restorer.facts.last_step_advice = None
 
 
 @pytest.fixture(scope="session", autouse=True)

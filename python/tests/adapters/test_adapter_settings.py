@@ -16,6 +16,7 @@ from folder_jobs import Wrapper, end, write
 import tierkeep
 from tierkeep._base.settings._table import SETTINGS, VARIABLE, having
 from tierkeep._run._saver import Saver
+from tierkeep._run._schedule import Schedule
 from tierkeep._weights._publish import Publisher
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -66,7 +67,7 @@ def observe(job, run, options, caplog, monkeypatch):
     seen = types.SimpleNamespace(
         saved=[], for_disk=[], sent=[], asked=False, may_overlap=False, weight=None
     )
-    save, is_scheduled = Saver.save, Saver.is_scheduled
+    save, is_scheduled = Saver.save, Schedule.is_scheduled
 
     def note_save(saver, step, *rest):
         seen.saved.append(step)
@@ -85,7 +86,7 @@ def observe(job, run, options, caplog, monkeypatch):
             signal.raise_signal(signal.SIGWINCH)
 
     monkeypatch.setattr(Saver, "save", note_save)
-    monkeypatch.setattr(Saver, "is_scheduled", note_schedule)
+    monkeypatch.setattr(Schedule, "is_scheduled", note_schedule)
     monkeypatch.setattr(Publisher, "send", lambda _, step: seen.sent.append(step))
     handler = signal.getsignal(signal.SIGWINCH)
     try:

@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 from tierkeep._cluster.nodes import domains
 from tierkeep._cluster.nodes.protection import NodeMemory, Protection, choose
 from tierkeep._run import _supervisor
-from tierkeep._run.checks.schedule import DefaultCost
 from tierkeep._state._size import bytes_at_least
 
 GB = 1 << 30
@@ -66,17 +65,6 @@ def test_rack_of_a_node(env, jax_slice, rack):
 def test_torchrun_restarts_until_its_limit(count, limit, restarts):
     env = {"TORCHELASTIC_RESTART_COUNT": count, "TORCHELASTIC_MAX_RESTARTS": limit}
     assert _supervisor.will_restart(env) == restarts
-
-
-@pytest.mark.parametrize(("stall", "lines"), [(0.04, 0), (0.06, 1), (2.0, 1)])
-def test_default_schedule_is_reported_once_above_five_percent(capsys, stall, lines):
-    cost = DefaultCost()
-    stalled = 100.0  # The first save has allocated the slots.
-    for step in range(1, 1000):
-        stalled += stall
-        if cost.wants_look():
-            cost.look(step + stalled, stalled)
-    assert capsys.readouterr().err.count("of its time in saves") == lines
 
 
 @pytest.mark.parametrize("kind", ["Adam", "AdamW", "SGD"])

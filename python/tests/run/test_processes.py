@@ -72,7 +72,7 @@ LOOP = """
 @pytest.fixture
 def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """The end of a job whose other rank never comes."""
-    monkeypatch.setattr("tierkeep._run._saver._ABORT_SECONDS", 0.2)
+    monkeypatch.setattr("tierkeep._run._closer._ABORT_SECONDS", 0.2)
 
 
 @pytest.mark.long
@@ -325,7 +325,7 @@ def test_ctrl_c_interrupts_a_wait_for_durability(run: Path, short_timeouts: None
             save.wait("ram")
         with interrupt():
             ckpt.wait_all("disk")
-        ckpt._saver.abort()
+        ckpt._closer.abort()
 
 
 def test_ctrl_c_ends_a_wait_for_rank_0(run: Path) -> None:
@@ -363,7 +363,7 @@ def test_ctrl_c_interrupts_a_wait_for_a_free_ram_buffer(run: Path, short_timeout
         ckpt.save(2, {})
         with interrupt():
             ckpt.save(3, {})
-        ckpt._saver.abort()
+        ckpt._closer.abort()
 
 
 def test_ctrl_c_interrupts_close_and_keeps_the_checkpoint_in_ram(

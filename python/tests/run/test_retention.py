@@ -12,7 +12,7 @@ from agents import COMMAND
 from polling import until
 
 import tierkeep
-from tierkeep._run import _saver
+from tierkeep._run import _schedule
 
 BEST = {"keep_best": 1, "metric": "val loss", "mode": "min"}
 
@@ -74,7 +74,7 @@ def test_repeated_metric_saves_only_the_step_that_was_evaluated(run):
 
 
 def test_metric_that_always_improves_warns_instead_of_slowing_the_job(run, caplog, monkeypatch):
-    monkeypatch.setattr(_saver, "_BEST_SECONDS", -math.inf)
+    monkeypatch.setattr(_schedule, "_BEST_SECONDS", -math.inf)
     with tierkeep.Checkpointer(run, every="auto", **BEST) as ckpt:
         train(ckpt, 100, lambda step: {"val loss": -step})
     assert ckpt.counters()["saves"] < 100 and caplog.text.count("keep_best cannot keep it") == 1

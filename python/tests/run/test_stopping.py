@@ -24,7 +24,7 @@ STATE = {"x": torch.arange(1000), "n": 1}
 
 @pytest.mark.slow
 def test_stop_is_requested_by_sigterm(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tierkeep._run._saver._ABORT_SECONDS", 0.2)
+    monkeypatch.setattr("tierkeep._run._closer._ABORT_SECONDS", 0.2)
     seen: list[int] = []
     signal.signal(signal.SIGTERM, lambda *_: seen.append(1))
     with tierkeep.Checkpointer(run, disk_every=1000) as ckpt:
@@ -45,7 +45,7 @@ def test_stop_is_requested_by_sigterm(run: Path, monkeypatch: pytest.MonkeyPatch
         ckpt.restore({})
         steps = [step for step in range(12) if ckpt.step(step, {}) and ckpt.stop_requested()]
         assert steps == [10]
-        ckpt._saver.abort()
+        ckpt._closer.abort()
 
 
 def test_signal_between_a_step_and_the_stop_check_loses_no_step(run: Path) -> None:

@@ -80,7 +80,7 @@ def no_leaks(request: pytest.FixtureRequest) -> Iterator[None]:
     leaks = []
     for ckpt in watch.checkpointers():
         leaks.append(f"an open Checkpointer of {ckpt.settings['destination']}")
-        ckpt._saver.abort()
+        ckpt._closer.abort()
     with contextlib.suppress(TimedOutError):
         until(lambda: not watch.processes(), within=_GRACE_SECONDS, pause=0.02)
     for pid, command in watch.processes().items():

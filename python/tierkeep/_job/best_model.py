@@ -44,7 +44,7 @@ def open_run(options: Mapping[str, Any], metric: str | None, mode: str) -> Check
         return Checkpointer(**options)
     best: dict[str, Any] = {"keep_best": Default(1), "metric": metric, "mode": mode}
     ckpt = Checkpointer(**{**options, **best})
-    parts_of(ckpt).saver.best.may_be_misspelt = False
+    parts_of(ckpt).restorer.facts.expects_metric = False
     return ckpt
 
 

@@ -1,7 +1,8 @@
 """`Checkpointer`: the public handle of one rank on a run.
 
 This module has the public methods and their documentation. The work is done in `_run`: `Session`
-owns the rank, `Restorer` begins and resumes, and `Saver` saves, stops and closes.
+owns the rank, `Restorer` begins and resumes, `Schedule` chooses the steps to save and to stop at,
+`Saver` saves, and `Closer` closes.
 """
 
 from __future__ import annotations
@@ -40,12 +41,14 @@ from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._rename import Rename
 from tierkeep._restore._request import Request
 from tierkeep._run import _atexit, _new_settings, _rollback
+from tierkeep._run._closer import Closer
 from tierkeep._run._events import Callback
 from tierkeep._run._optimizer_guard import FENCE_SECONDS
 from tierkeep._run._policy import Policy
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._saver import Saver
 from tierkeep._run._saves import Saves, disk_failures
+from tierkeep._run._schedule import Schedule
 from tierkeep._run._session import Session
 from tierkeep._state._script import has_room_for_record
 from tierkeep._tierkeep import Save
@@ -390,11 +393,14 @@ class Checkpointer:
         self._session, self._ranks, self._policy = session, found, policy
         self._publisher = publisher if found.rank == min(session.settings["savers"]) else None
         self._saves = Saves(accepts_skips=policy.busy == "skip")
-        self._restorer = Restorer(session, self._saves, fresh, origin, old, resume_step)
-        self._saver = Saver(session, self._restorer, self._saves, policy, self._publisher)
-        self._parts = Parts(session, self._restorer, self._saver)
+        self._restorer = Restorer(session, self._saves, policy, fresh, origin, old, resume_step)
+        self._schedule = Schedule(session, self._restorer, self._saves, policy)
+        parts = (session, self._restorer, self._schedule)
+        self._saver = Saver(*parts, self._saves, policy, self._publisher)
+        self._closer = Closer(*parts, self._saver)
+        self._parts = Parts(*parts, self._saver, self._closer)
         session.callbacks.append(disk_failures(weakref.ref(self._saves)))
-        _atexit.remember(self, session, self._saver)
+        _atexit.remember(self, session, self._closer)
 
     # -- properties --------------------------------------------------------------------------
 
@@ -737,10 +743,10 @@ class Checkpointer:
                 mistake early. You also get this error if the step is saved already with other
                 weights, because only `save` replaces a checkpoint.
         """
-        if self._saver.wants(step, metrics, may_accumulate=True, has_tags=bool(tags)):
+        if self._schedule.wants(step, metrics, may_accumulate=True, has_tags=bool(tags)):
             return self.save(step, state, metrics=metrics, tags=tags)
-        self._saver.keep_for_close(lambda: state, metrics)
-        self._saver.skip(state)
+        self._schedule.keep_for_close(lambda: state, metrics)
+        self._schedule.skip(state)
         return None
 
     def save(
@@ -948,7 +954,7 @@ class Checkpointer:
         `stop_signals`, tierkeep calls that handler too. A second SIGTERM ends the process at once
         if it comes more than a second after the first.
         """
-        return self._saver.stop_requested()
+        return self._schedule.stop_requested()
 
     # -- closing -----------------------------------------------------------------------------
 
@@ -968,8 +974,8 @@ class Checkpointer:
                 answer. Or a step that a pin, `keep_best` or `keep_every` should keep is lost.
         """
         was_training = self._session.is_usable and self._restorer.has_begun
-        self._saver.close(None if timeout_s is None else seconds("timeout_s", timeout_s))
-        if was_training and not self._saver.has_stopped and self._is_left_to_launcher():
+        self._closer.close(None if timeout_s is None else seconds("timeout_s", timeout_s))
+        if was_training and not self._schedule.has_stopped and self._is_left_to_launcher():
             launcher.finish_own_loop()
 
     def __enter__(self) -> Self:
@@ -986,7 +992,7 @@ class Checkpointer:
         if error is None or (isinstance(error, SystemExit) and error.code in (None, 0)):
             self.close()
             return
-        self._saver.abort()
+        self._closer.abort()
 
     def _is_left_to_launcher(self) -> bool:
         """Whether a script with a loop of its own saves to the run of `tierkeep run`."""
@@ -1001,6 +1007,6 @@ class Checkpointer:
         if not self._session.is_usable:
             return
         if getattr(sys, "last_exc", None) or getattr(sys, "last_value", None):
-            self._saver.abort()
+            self._closer.abort()
             return
         self.close()

@@ -54,7 +54,7 @@ def report(job: HasParts, step: int, changed: Iterable[Change] = (), *, is_finis
     Raises:
         MismatchError: no step is left, and a change is known to affect the weights.
     """
-    run, restorer, saver = parts_of(job)
+    run, restorer, *_ = parts_of(job)
     if is_finished:
         named = [*changed, *(Change(text, Effect.TRAINING) for text in restorer.new_settings.edits)]
     else:
@@ -71,7 +71,7 @@ def report(job: HasParts, step: int, changed: Iterable[Change] = (), *, is_finis
         f". No step is left to train in {run.name}, so the only result is the old model. For a new "
         f"experiment, {new_run(job)}"
     )
-    if Effect.TRAINING in effects and saver.checks_state:
+    if Effect.TRAINING in effects and restorer.facts.policy.check_state:
         raise MismatchError(f"{text}. To get the old model, set TIERKEEP_CHECK_STATE=0", texts)
     if run.rank == 0:
         logger.warning("%s", text)
@@ -102,7 +102,7 @@ class Untrained:
         atexit.unregister(self._at_exit)
         restorer = parts_of(self._job).restorer
         step, resumed, self._resumed = restorer.newest_step, self._resumed, None
-        has_trained = resumed != step or restorer.left_out.gradients.updates()
+        has_trained = resumed != step or restorer.gradients.updates()
         is_finished = not (has_trained or _stop.is_requested())
         return functools.partial(report, self._job, step, is_finished=is_finished)
 
@@ -138,23 +138,23 @@ def skip_source(
 
 def expect(job: HasParts, *, is_tuned: bool, adds_groups: bool) -> None:
     """Names what the framework changes by itself: the learning rates, or parameter groups."""
-    restorer = parts_of(job).restorer
-    restorer.new_settings.is_tuned, restorer.trainable.adds_groups = is_tuned, adds_groups
+    session, restorer, *_ = parts_of(job)
+    restorer.new_settings.is_tuned, session.trainable.adds_groups = is_tuned, adds_groups
 
 
 def continue_in_memory(job: HasParts, state: Any, trained: Iterable[Any]) -> None:
     """In place of a restore, for a state that is ahead of the run. `trained` are its modules and
     optimizers.
     """
-    restorer = parts_of(job).restorer
+    session, restorer, *_ = parts_of(job)
     restorer.new_settings.look(state)
-    restorer.trainable.look(state, is_new_run=True)
-    restorer.left_out.gradients.watch(trained)
+    session.trainable.look(state, is_new_run=True)
+    restorer.gradients.watch(trained)
 
 
 def end_setup(job: HasParts) -> None:
     """From now on, the training and not the script's set-up freezes and unfreezes parameters."""
-    parts_of(job).restorer.trainable.end_setup()
+    parts_of(job).session.trainable.end_setup()
 
 
 def before_native_load(job: HasParts, state: Any) -> None:

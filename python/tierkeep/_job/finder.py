@@ -30,7 +30,8 @@ class Finder:
     """Chooses a checkpoint at one time, and reads it at another."""
 
     def __init__(self, ckpt: HasParts) -> None:
-        self._parts = self._session, self._restorer, self._saver = parts_of(ckpt)
+        self._parts = parts_of(ckpt)
+        self._session, self._restorer, self._schedule, self._saver, self._closer = self._parts
 
     def reader(self) -> Reader:
         """Reads any checkpoint of the run. This takes the rank."""

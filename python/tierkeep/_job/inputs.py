@@ -95,7 +95,7 @@ def check(job: HasParts, record: Record | None, live: Inputs) -> list[edits.Chan
     changed: list[edits.Change] = []
     if record is None or record.inputs is None:
         return changed
-    run, _, saver = parts_of(job)
+    run, restorer, *_ = parts_of(job)
     # A script may give each rank its own part of the data.
     is_resized = record.world_size != run.world_size or record.rank != run.rank
     for kind, now in live.items():
@@ -111,7 +111,7 @@ def check(job: HasParts, record: Record | None, live: Inputs) -> list[edits.Chan
             effect = edits.Effect.INCIDENTAL if is_resized else edits.Effect.TRAINING
             changed.append(edits.Change(f"the {DATA} ({before[0]} -> {now[0]})", effect))
             continue
-        elif saver.checks_state and not (is_resized and kind == DATA):
+        elif restorer.facts.policy.check_state and not (is_resized and kind == DATA):
             raise MismatchError(
                 f"{change}. For a new experiment, {edits.new_run(job)}. To resume anyway, as after "
                 "a shuffle without a seed, set TIERKEEP_CHECK_STATE=0"

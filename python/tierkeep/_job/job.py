@@ -41,7 +41,7 @@ from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._request import Request
 from tierkeep._run import _rollback, _stop
 from tierkeep._run._restorer import Tuned
-from tierkeep._run.checks.missing import Framework
+from tierkeep._run.checks.observer import Framework
 from tierkeep._tierkeep import Found
 
 
@@ -91,10 +91,10 @@ class Job(Finder):
         self._stop, self._is_own_loop = stop or Stop(), is_own_loop
         self._stop.forget()
         self._session.advisor.way_in = way_in
-        self._restorer.missing.framework = framework
-        self._saver.listener.are_defaults = way_in is WayIn.ATTACHED
+        self._restorer.facts.framework = framework
+        self._schedule.listener.are_defaults = way_in is WayIn.ATTACHED
         if is_own_loop:
-            self._saver.listener.expect_ctrl_c()
+            self._schedule.listener.expect_ctrl_c()
         else:
             self._session.status.leave_to_job()
         #: Installs patches and hooks, and undoes them when the Checkpointer closes.
@@ -210,9 +210,9 @@ class Job(Finder):
         if is_finished:
             self._session.status.finished(resumed)
             return
-        self._saver.listener.start()
+        self._schedule.listener.start()
         if takes_ctrl_c:
-            self._saver.listener.take_ctrl_c()
+            self._schedule.listener.take_ctrl_c()
         if resumed and self._session.advisor.way_in is not WayIn.ATTACHED:  # The launcher says it.
             self._session.status.resumed(resumed)
 
@@ -239,21 +239,21 @@ class Job(Finder):
             may_stop: False if a signal is the framework's business.
             state: returns what to save if the script ends while a save waits for the update.
         """
-        saver = self._saver
+        schedule = self._schedule
         if self._is_own_loop:
-            saver.listener.take_ctrl_c()
-            may_stop &= not saver.is_stop_checked
+            schedule.listener.take_ctrl_c()
+            may_stop &= not schedule.is_stop_checked
         if before is None:
-            is_due = saver.wants(step, metrics, may_accumulate=may_accumulate)
+            is_due = schedule.wants(step, metrics, may_accumulate=may_accumulate)
         elif may_accumulate:
-            is_due = saver.is_due_at_update(saver.note_step(step), before)
+            is_due = schedule.is_due_at_update(schedule.note_step(step), before)
         else:
-            is_due = saver.is_scheduled(saver.note_step(step), before)
-        if may_stop and saver.stops_soon():
+            is_due = schedule.is_scheduled(schedule.note_step(step), before)
+        if may_stop and schedule.stops_soon():
             self._stop.has_happened = True
             return Action.SAVE_AND_STOP
         if not is_due and state is not None:
-            saver.keep_for_close(state, metrics)
+            schedule.keep_for_close(state, metrics)
         return Action.SAVE if is_due else Action.CONTINUE
 
     def will_save(self, *, may_skip: bool = False, is_slow: bool = False) -> None:
@@ -264,7 +264,7 @@ class Job(Finder):
             is_slow: the integration now begins slow preparations, which `every="auto"` must count.
         """
         if may_skip:
-            self._saver.allow_skip()
+            self._schedule.allow_skip()
         if is_slow and self._restorer.has_begun:
             self._saver.begin_stall()
 
@@ -280,10 +280,10 @@ class Job(Finder):
         self._session.status.leave_to_job()
         if self._session.world_size > 1:
             _stop.ignore_repeats()  # torchrun signals all ranks when the first one exits.
-        self._saver.best.may_be_misspelt = False  # The first evaluation may be yet to come.
+        self._restorer.facts.expects_metric = False  # The first evaluation may be yet to come.
         if _is_interactive_ctrl_c(received):
             self._ckpt.wait_all()
-            self._saver.listener.release_ctrl_c()
+            self._schedule.listener.release_ctrl_c()
             raise KeyboardInterrupt(f"step {step} is saved")
         self._ckpt.close()
         then()
@@ -305,7 +305,7 @@ class Job(Finder):
             then: runs when the newest step is stored.
         """
         if error is not None:
-            self._saver.abort()
+            self._closer.abort()
             return
         received = _stop.first_signal()  # Closing forgets a Ctrl-C.
         self._stop.exit_code = decisions.exit_code(received)
@@ -316,7 +316,9 @@ class Job(Finder):
             if _is_interactive_ctrl_c(received):
                 raise KeyboardInterrupt(f"step {left.step} is saved")
             unfinished.guard(left, self._stop.exit_code)
-        elif received == signal.SIGINT and not (self._is_own_loop and self._saver.is_stop_checked):
+        elif received == signal.SIGINT and not (
+            self._is_own_loop and self._schedule.is_stop_checked
+        ):
             # It came too late to stop the training, and still ends the script.
             is_interactive = _is_interactive_ctrl_c(received)
             raise KeyboardInterrupt if is_interactive else SystemExit(self._stop.exit_code)

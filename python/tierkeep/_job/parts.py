@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
+from tierkeep._run._closer import Closer
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._saver import Saver
+from tierkeep._run._schedule import Schedule
 from tierkeep._run._session import Session
 
 
@@ -14,7 +16,9 @@ class Parts(NamedTuple):
 
     session: Session
     restorer: Restorer
+    schedule: Schedule
     saver: Saver
+    closer: Closer
 
 
 class HasParts(Protocol):

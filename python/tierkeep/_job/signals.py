@@ -17,7 +17,7 @@ def listen_before_framework(job: HasParts, leave: int | None) -> Callable[[], No
     unless the script handles or ignores it. Call the result afterwards: it replaces the framework's
     handler of SIGTERM, which would exit without a save.
     """
-    listener = parts_of(job).saver.listener
+    listener = parts_of(job).schedule.listener
     ours = None
     if threading.current_thread() is threading.main_thread():
         left = leave if leave is not None and _stop.is_free(leave) else None
@@ -40,7 +40,7 @@ def releasing_ctrl_c(job: HasParts, loop: Callable[..., Any], /, *args: Any, **m
     try:
         return loop(*args, **more)
     finally:
-        parts_of(job).saver.listener.release_ctrl_c()
+        parts_of(job).schedule.listener.release_ctrl_c()
 
 
 def exit_as_interrupted() -> NoReturn:

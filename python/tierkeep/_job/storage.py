@@ -77,7 +77,7 @@ class OpenRun(Finder):
     def __init__(self, run: str, ckpt: Checkpointer) -> None:
         super().__init__(ckpt)
         self.run, self.ckpt = run, ckpt
-        self._restorer.missing.close()
+        self._restorer.facts.is_packed = True
         self.allow_pickle, self.ram_dir = self._session.allow_pickle, self._session.ram_dir
         self.durability = Durability(has_bucket="object" in ckpt.settings)
         #: What `open_run` has opened it with: (rank, world size, options).

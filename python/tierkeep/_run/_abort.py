@@ -34,7 +34,7 @@ _watched: weakref.WeakSet[Session] = weakref.WeakSet()
 
 def watch(session: Session) -> None:
     """Called when training begins."""
-    if session.rank == min(session.settings["savers"]):
+    if session.is_first:
         _watched.add(session)
         session.changes.patch(sys, "exit", _noting_exit)
 

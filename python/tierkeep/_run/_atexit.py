@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from typing import Protocol
 
 from tierkeep._run import _pool
-from tierkeep._run._saver import Saver
+from tierkeep._run._closer import Closer
 from tierkeep._run._session import Session
 from tierkeep._tierkeep import fail_at_exit
 from tierkeep.errors import TierkeepError
@@ -38,14 +38,14 @@ _threads: set[threading.Thread] = set()
 os.register_at_fork(after_in_child=_threads.clear)
 
 
-def remember(handle: _Open, session: Session, saver: Saver) -> None:
+def remember(handle: _Open, session: Session, closer: Closer) -> None:
     """Closes `handle` at the end of the process, unless somebody has closed it before. If `handle`
     is garbage-collected before that, a thread keeps `session` alive until its saves are stored.
     """
     _open.add(handle)
-    weakref.finalize(handle, _see_to_disk, session, saver).atexit = False
+    weakref.finalize(handle, _see_to_disk, session, closer).atexit = False
     if _pool.is_child():
-        _pool.wait_before_end(session.changes, lambda: _finish(saver))
+        _pool.wait_before_end(session.changes, lambda: _finish(closer))
 
 
 @contextlib.contextmanager
@@ -62,22 +62,22 @@ def failing_the_process() -> Iterator[None]:
             vars(os)["_exit"] = lambda status: leave(status or 1)
 
 
-def _see_to_disk(session: Session, saver: Saver) -> None:
+def _see_to_disk(session: Session, closer: Closer) -> None:
     if session.opened is None or not session.is_usable:
         session.changes.undo()
         return
     with failing_the_process():
-        saver.save_left_step()
-    saver.warn_of_unsaved_steps()
-    if saver.saves.newest is not None and (_pool.is_worker() or not _finish_in_thread(saver)):
-        _finish(saver)
+        closer.save_left_step()
+    closer.check_end(is_dropped=True)
+    if closer.saves.newest is not None and (_pool.is_worker() or not _finish_in_thread(closer)):
+        _finish(closer)
     session.changes.undo()
 
 
-def _finish_in_thread(saver: Saver) -> bool:
+def _finish_in_thread(closer: Closer) -> bool:
     """False if the interpreter is ending, and starts no thread."""
     # A thread inherits `daemon` from the one that the garbage collector happens to run on.
-    thread = threading.Thread(target=_finish, args=[saver], name="tierkeep-close", daemon=False)
+    thread = threading.Thread(target=_finish, args=[closer], name="tierkeep-close", daemon=False)
     _threads.add(thread)
     try:
         thread.start()
@@ -87,10 +87,10 @@ def _finish_in_thread(saver: Saver) -> bool:
     return True
 
 
-def _finish(saver: Saver) -> None:
+def _finish(closer: Closer) -> None:
     try:
         with failing_the_process():
-            saver.finish()
+            closer.finish()
     finally:
         _threads.discard(threading.current_thread())
 

@@ -56,8 +56,3 @@ class Policy:
                     f'every="auto" chooses the steps for each tier: remove {tier}_every = {every}. '
                     f"To write less, set {tier}_bytes_per_day_max"
                 )
-
-    def kept_multiples(self, settings: Mapping[str, Any]) -> set[int]:
-        """The values of `KEPT` whose multiples are saved whatever `every` is."""
-        intervals = (settings.get(name) or 0 for name in KEPT)
-        return {steps for steps in intervals if steps > self.every}

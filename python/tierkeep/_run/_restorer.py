@@ -1,7 +1,7 @@
 """`Restorer`: how a start of one rank begins, from a checkpoint or from nothing.
 
 This module owns `restore`, and the errors that must come before the first training step. It does
-not own how a state is filled (`_restore`), nor saves (`_saver`).
+not own how a state is filled (`_restore`), nor saves (`_saver`), nor warnings (`checks`).
 
 # Invariants
 
@@ -20,7 +20,7 @@ import logging
 import numbers
 import os
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
 from tierkeep._base import _status
@@ -34,19 +34,20 @@ from tierkeep._restore._trainable import Repeats
 from tierkeep._restore._upload import Row
 from tierkeep._run import _abort, _early, _rollback
 from tierkeep._run._after_stop import AfterStop, stopped_at
+from tierkeep._run._kept import KeptSteps
 from tierkeep._run._new_settings import NewSettings
 from tierkeep._run._optimizer_guard import FENCE_SECONDS
+from tierkeep._run._policy import Policy
 from tierkeep._run._saves import Saves
 from tierkeep._run._session import Session
 from tierkeep._run._sources import Sources, is_newest_of_job
-from tierkeep._run.checks.left_out import LeftOut
-from tierkeep._run.checks.missing import MissingState
-from tierkeep._run.checks.other_tools import begins_new, warn_of_newer, warn_of_other_tools
-from tierkeep._run.checks.ranks import RankCheck
-from tierkeep._state import _tree
+from tierkeep._run.checks import Checks
+from tierkeep._run.checks.observer import Facts, Observer
+from tierkeep._state import _tree, _types
 from tierkeep._state._paths import Exclude, Include
 from tierkeep._state._script import Script, Values, split_record
 from tierkeep._state.torch import _fsdp1, _late_ddp, _loader_start
+from tierkeep._state.torch._gradients import Gradients
 from tierkeep._tierkeep import Found
 from tierkeep.errors import InvalidError, TierkeepError
 
@@ -143,6 +144,7 @@ class Restorer:
         self,
         session: Session,
         saves: Saves,
+        policy: Policy,
         fresh: bool,
         init_from: str | None,
         resume_from: str | None = None,
@@ -174,11 +176,13 @@ class Restorer:
         self.new_settings = NewSettings(self.script, session.rank, session.world_size)
         self.sources = Sources(session, self.script)
         session.advisor.used = self.script.rollbacks
-        self.left_out = LeftOut(session.changes)
-        self.after_stop = AfterStop(self.left_out.gradients.updates)
-        self.missing = MissingState()
-        self.trainable = session.trainable
-        self.rank_check = RankCheck(session, self.script)
+        self.gradients = Gradients(session.changes)
+        self.after_stop = AfterStop(self.gradients.updates)
+        self.kept = KeptSteps(session.settings)
+        self.facts = Facts(
+            session, policy, saves, self.kept, self.script, self.gradients, init_from
+        )
+        self.checks = Checks(self.facts)
 
     @property
     def has_failed(self) -> bool:
@@ -227,17 +231,35 @@ class Restorer:
         """Fills `state` from `found`, or else from `init_from` or `resume_from`. `shared` is
         another rank's shard, with more state to fill from it.
         """
-        session = self._session
         tuned = tuned or Tuned(state)
         self.new_settings.look(tuned.state)
         if request.is_training_state:
-            self.trainable.look(state, is_new_run=found is None and self.resume_from is None)
-        if request.read_only or session.world_size == 1 or session.opened is None:
-            return self._restore(found, state, request, shared, tuned)
-        handle = session.opened
+            is_new_run = found is None and self.resume_from is None
+            self._session.trainable.look(state, is_new_run=is_new_run)
+        with contextlib.nullcontext() if request.read_only else self._failing_together():
+            if found is None:
+                restored = self._start_new(state, request)
+            else:
+                restored = self._resume(found, state, request, shared, tuned)
+            _loader_start.defer(state)
+            if not request.read_only:
+                self.failed_step, self._lacks_source = None, False
+            if request.is_training_state:
+                self._begin_training(state, restored.state if restored else state, request)
+                if found is not None and self._session.status.is_automatic:
+                    self._session.status.resumed(found.step)
+        return restored
+
+    @contextlib.contextmanager
+    def _failing_together(self) -> Iterator[None]:
+        """Reports a failed restore to the other ranks, and raises if one of theirs has failed."""
+        session, handle = self._session, self._session.opened
+        if session.world_size == 1 or handle is None:
+            yield
+            return
         handle.set_refusal(None)
         try:
-            restored = self._restore(found, state, request, shared, tuned)
+            yield
         except Exception as error:
             if self.has_failed:
                 why = f"rank {session.rank} could not restore ({type(error).__name__}): {error}"
@@ -247,74 +269,51 @@ class Restorer:
         if (refusal := handle.refusal()) is not None:
             # Not a MismatchError, which promises an unchanged state.
             raise InvalidError(f"this job cannot continue, because {refusal}")
-        return restored
 
-    def _restore(
+    def _resume(
         self,
-        found: Found | None,
+        found: Found,
         state: Any,
         request: Request,
         shared: tuple[Found, Any] | None,
         tuned: Tuned,
-    ) -> Restored | None:
-        session, restored = self._session, None
-        if found is None:
-            self._lacks_source |= self.resume_from is not None and not request.read_only
-            restored = self._start_new(state, request)
-            if (source := self.init_from or self.resume_from) and not request.read_only:
-                self.sources.begin_with(source)
-        else:
-            undo = contextlib.ExitStack()
-            is_resume = request.is_training_state
-            repeats = Repeats(self.trainable, request.rename, undo) if is_resume else None
-            options = self.restore_options(request)._replace(undo=undo, repeats=repeats)
-            if not request.read_only:
-                self.failed_step = found.step
-                self._skip_source(found)
-                if session.rank == 0:
-                    warn_of_newer(session.run, found.step)
-                self.rank_check.before_resume(
-                    found, state, options.include, options.exclude or Exclude()
-                )
-                if self.init_from is not None and request.include is not None:
-                    logger.warning(
-                        "this run has checkpoints of its own, so init_from has no effect, and "
-                        "include=%r leaves all else as the script has it: leave out include from "
-                        "now on",
-                        request.include,
-                    )
-            # This rank's own part comes last, because it has the random number generators.
-            parts = (
-                [Part(*shared, options._replace(strict=options.strict and "state"))]
-                if shared
-                else []
-            )
-            # A plan has reference cycles, which must not keep the rank locked.
-            send = functools.partial(_send_directly, weakref.proxy(session), found)
-            parts.append(Part(found, state, options, list if request.read_only else send))
-            finish = functools.partial(self._finish, tuned, request)
-            with undo:
-                threads = session.settings["threads"]
-                restored = fill(parts, session.run, threads, self.script, finish)
-                undo.pop_all()
-            # A script that goes back during its training keeps what it has frozen by then.
-            line = repeats.finish(sets_switches=not self.script.has_saved) if repeats else None
-            _late_ddp.include(repeats.frozen if repeats else [], session.changes)
-            if line and session.rank == 0:
-                _status.report(line)
-        _loader_start.defer(state)
+    ) -> Restored:
+        session, undo = self._session, contextlib.ExitStack()
+        is_resume = request.is_training_state
+        repeats = Repeats(session.trainable, request.rename, undo) if is_resume else None
+        options = self.restore_options(request)._replace(undo=undo, repeats=repeats)
         if not request.read_only:
-            self.failed_step, self._lacks_source = None, False
-        if request.is_training_state:
-            self.new_settings.is_settled = True
-            if restored and restored.state is not state and _early.has_deleted_arrays(state):
-                state = restored.state
-            self.prepare(state, bool(request.strict))
-            if restored and restored.state is not state and _early.is_abstract(state):
-                _early.prepare(session, restored.state)
-            if found is not None and session.status.is_automatic:
-                session.status.resumed(found.step)
+            self.failed_step = found.step
+            self._skip_source(found)
+            self.checks.run(Observer.resuming, found, state, request, options)
+
+        def finish(recorded: Values) -> Callable[[str], bool]:
+            tuned.load()
+            return self.new_settings.restored(tuned.state, recorded, applies=request.apply_changes)
+
+        # A plan has reference cycles, which must not keep the rank locked.
+        send = functools.partial(_send_directly, weakref.proxy(session), found)
+        # This rank's own part comes last, because it has the random number generators.
+        parts = [Part(found, state, options, list if request.read_only else send)]
+        if shared:
+            parts.insert(0, Part(*shared, options._replace(strict=options.strict and "state")))
+        with undo:
+            restored = fill(parts, session.run, session.settings["threads"], self.script, finish)
+            undo.pop_all()
+        # A script that goes back during its training keeps what it has frozen by then.
+        line = repeats.finish(sets_switches=not self.script.has_saved) if repeats else None
+        _late_ddp.include(repeats.frozen if repeats else [], session.changes)
+        if line and session.rank == 0:
+            _status.report(line)
         return restored
+
+    def _begin_training(self, given: Any, filled: Any, request: Request) -> None:
+        """`filled` is another object than `given` if the state is immutable."""
+        self.new_settings.is_settled = True
+        state = filled if filled is not given and _early.has_deleted_arrays(given) else given
+        self.prepare(state, bool(request.strict))
+        if filled is not state and _early.is_abstract(state):
+            _early.prepare(self._session, filled)
 
     def _skip_source(self, found: Found) -> None:
         """Raises if `init_from` or `resume_from` is new, because `found` takes its place."""
@@ -331,19 +330,16 @@ class Restorer:
         option = "resume_from" if self.init_from is None else "init_from"
         self.sources.skip(option, source, found.step, record, is_newest)
 
-    def _finish(self, tuned: Tuned, request: Request, recorded: Values) -> Callable[[str], bool]:
-        tuned.load()
-        applies = request.apply_changes
-        return self.new_settings.restored(tuned.state, recorded, applies=applies)
-
     def prepare(self, state: Any, strict: bool = True) -> None:
         """Reserves memory for the first save of `state`, and raises what that save would raise."""
         self.script.follow(state)
-        self.trainable.look(state)
+        self._session.trainable.look(state)
         with _loader_start.skipping_unstarted(state):
             _early.prepare(self._session, state)
-        self.left_out.look(state, strict, self.missing.beside)
-        self.missing.begin(self.newest_step, state)
+        if _types.torch_if_imported():
+            found = _tree.leaves(state, tensors=False, is_leaf=_types.is_copy)
+            self.gradients.watch(live for _, live in found if not _types.is_copy(live))
+        self.checks.run(Observer.training, self.newest_step, state, is_strict=strict)
         _abort.watch(self._session)
 
     def to_save(self, state: Any) -> Any:
@@ -351,17 +347,22 @@ class Restorer:
         return self._session.reach.added_to(self.script.beside(state))
 
     def _start_new(self, state: Any, request: Request) -> Restored | None:
-        session, filled = self._session, state
+        """Starts a run that has no checkpoint."""
+        restored = None
         if self.resume_from is not None:
-            return self._take_over(self.resume_from, state, request)
-        if self.init_from is not None:
-            filled = self._initialise(self.init_from, state, request)
-        if request.read_only:
-            logger.warning("%s has no checkpoint: nothing was restored", session.run)
-        elif session.rank == 0 and not self._was_fresh:
-            begins_new(session.run, init_from=self.init_from)
-        # An immutable state can reach the script only in the result.
-        return None if filled is state else Restored(0, 0, "disk", filled, _no_meta())
+            self._lacks_source |= not request.read_only
+            restored = self._take_over(self.resume_from, state, request)
+        else:
+            filled = self._initialise(self.init_from, state, request) if self.init_from else state
+            if filled is not state:  # An immutable state can reach the script only in the result.
+                restored = Restored(0, 0, "disk", filled, _no_meta())
+            if request.read_only:
+                logger.warning("%s has no checkpoint: nothing was restored", self._session.run)
+            elif not self._was_fresh:
+                self.checks.run(Observer.starting, has_restored=True)
+        if (source := self.init_from or self.resume_from) and not request.read_only:
+            self.sources.begin_with(source)
+        return restored
 
     def _initialise(self, source: str, state: Any, request: Request) -> Any:
         # Only here: a restart does not need them.
@@ -492,8 +493,9 @@ class Restorer:
     def _resume_from(self, found: Found | None) -> None:
         self.has_begun, self._fresh = True, False
         self.newest_step = found.step if found else 0
-        self.after_stop = AfterStop(self.left_out.gradients.updates)
+        self.after_stop = AfterStop(self.gradients.updates)
         self._saves.resume_from(self.newest_step)
+        self.kept.follow(self._session.settings)
         self._saves.resumed_metrics = {} if found is None else found.meta["metrics"]
 
     def _has_checkpoint(self) -> bool:
@@ -522,6 +524,6 @@ class Restorer:
         self._session.begin("fresh" if self._fresh else "new")
         if self._fresh:
             self.script.record_rollbacks(_rollback.inherited(self._session))
-        elif self._session.rank == 0:
-            warn_of_other_tools(self._session.run, "a new run starts")
+        else:
+            self.checks.run(Observer.starting, has_restored=False)
         self.has_begun, self._fresh = True, False

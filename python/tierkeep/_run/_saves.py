@@ -37,8 +37,6 @@ class Saves:
         self._in_ram = 0
         self._on_disk = 0
         self._saved_step = self.resumed_step = 0
-        #: How often `resume_from` was called.
-        self.resumes = 0
         self.resumed_metrics: dict[str, float] = {}
         self.newest: Save | None = None
         self._newest_watch: Watch | None = None
@@ -67,7 +65,6 @@ class Saves:
         """Records that the checkpoint of `step` is the newest one, whatever was saved before."""
         with self._lock:
             self._saved_step = self.resumed_step = step
-            self.resumes += 1
             for one in self._open:
                 one.is_outdated = True
 

@@ -47,7 +47,13 @@ from tierkeep._state.torch._reach import Reach
 from tierkeep._state.torch._taken_apart import TakenApart
 from tierkeep._state.torch._trainable import Trainable
 from tierkeep._tierkeep import Found, Handle, Reader, no_counters, reader_for, settings_for
-from tierkeep.errors import DeadlineError, FencedError, InvalidError, UnavailableError
+from tierkeep.errors import (
+    DeadlineError,
+    FencedError,
+    InvalidError,
+    TierkeepError,
+    UnavailableError,
+)
 
 logger = logging.getLogger("tierkeep")
 
@@ -84,6 +90,8 @@ class Session:
         self._expected = settings_for(path, settings)
         self.rank: int = self._expected["rank"]
         self.world_size: int = self._expected["world_size"]
+        #: Whether this is the first saving rank, which logs the warnings about the whole job.
+        self.is_first: bool = self.rank == min(self._expected["savers"])
         #: The id of this start, if all ranks know it.
         self.shared_id: str | None = settings["attempt_id"]
         # The script may change its working directory before the first use of `handle`.
@@ -353,6 +361,16 @@ class Session:
         """
         savers: list[int] = self._expected["savers"]
         return max((saver for saver in savers if saver <= self.rank), default=savers[0])
+
+    def promote(self, step: int) -> None:
+        """On a saving rank, sends `step` to all tiers whatever their schedules. Raises nothing."""
+        try:
+            if self.rank in self._expected["savers"]:
+                self.handle.promote(step)
+        except FencedError:
+            pass  # The newer start stores its own steps.
+        except TierkeepError as error:
+            logger.warning("step %d may stay in memory: %s", step, error)
 
     def reader(self) -> Reader:
         """The tiers of the run, for reading. Takes no lock and creates nothing, unless only the

@@ -299,7 +299,7 @@ def install() -> None:
 
     @wrap(Checkpointer, "save")
     def save(original: Any, ckpt: Checkpointer, step: int, state: Any, **more: Any) -> Any:
-        trained = number = parts_of(ckpt).saver.note_step(step)
+        trained = number = parts_of(ckpt).schedule.note_step(step)
         if type(state) is dict and "pytorch-lightning_version" in state:
             trained = state["global_step"]  # `CheckpointIO` numbers a step's second file higher.
         real = process.offer(ckpt, trained, state, lambda: original(ckpt, step, state, **more))

@@ -89,7 +89,7 @@ class Loop:
         from tierkeep._job.loop.progress import Progress
 
         self._ckpt = ckpt
-        self._parts = session, restorer, _ = parts_of(ckpt)
+        self._parts = session, restorer, *_ = parts_of(ckpt)
         self._accumulate = accumulate
         self._batches = Batches(data)
         self._saves = not flag(restore.get("read_only"))
@@ -118,7 +118,7 @@ class Loop:
             self._save_beside(self._progress.objects())
 
         self.restored: Restored | None = ckpt.restore(state, **restore)
-        restorer.trainable.end_setup()
+        session.trainable.end_setup()
         self.start: int = self.restored.step if self.restored else 0
         self._state = self.restored.state if self.restored else state
         self._arrays = OldArrays(self._state)
@@ -136,7 +136,7 @@ class Loop:
 
     def _save_beside(self, objects: list[Any]) -> None:
         """Until `close`, each save has the values of the progress, which cover `objects`."""
-        session, restorer, saver = self._parts
+        session, restorer, *_ = self._parts
         script = weakref.ref(restorer.script)
 
         def release() -> None:
@@ -145,8 +145,8 @@ class Loop:
             objects.clear()
 
         restorer.script.loop = self._progress.values
-        restorer.missing.beside = objects
-        saver.advice = _ADVICE
+        restorer.facts.beside = objects
+        restorer.facts.last_step_advice = _ADVICE
         session.store_once.expects_rank_0 = True  # All ranks save the same steps.
         session.changes.make(release, lambda: release)
 
@@ -233,10 +233,10 @@ class Loop:
                 f"this loop was left in step {self._progress.step}, which may be half done: call "
                 "ckpt.loop again, which restores the newest checkpoint"
             )
-        saver = self._parts.saver
+        schedule = self._parts.schedule
         if self._saves:
-            saver.listener.take_ctrl_c()
-            saver.left_step.follow(self._note_if_left)
+            schedule.listener.take_ctrl_c()
+            self._parts.closer.left_step.follow(self._note_if_left)
         try:
             while len(self):
                 yield self._begin_step()
@@ -244,12 +244,12 @@ class Loop:
             if _stop.first_signal() == signal.SIGINT:  # It came during the last step.
                 self._job.stop(self._progress.step)
         finally:
-            saver.listener.release_ctrl_c()
+            schedule.listener.release_ctrl_c()
             self._note_if_left()
 
     def _note_if_left(self) -> None:
         if self._phase is _Phase.IN_STEP and self._saves and self._parts.session.is_usable:
-            self._parts.saver.left_step.note(self._progress.step, self._state, self._metrics)
+            self._parts.closer.left_step.note(self._progress.step, self._state, self._metrics)
 
     def _length(self, user: str) -> int:
         """The number of batches in an epoch of this rank's data, which `user` needs."""
@@ -397,7 +397,7 @@ class Loop:
             self._save()
         elif step == self.start + 1:
             self._progress.values()  # Raises now what a save would raise hours later.
-            self._parts.saver.skip(self._state)
+            self._parts.schedule.skip(self._state)
 
     def _save_last(self, tags: list[str] | None = None) -> None:
         if self._saves:

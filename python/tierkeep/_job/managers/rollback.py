@@ -95,7 +95,7 @@ class Pending:
         self._request = request
         self._step = request.step
         self._ckpt = ckpt
-        self._session, self._restorer, _ = parts_of(ckpt)
+        self._session, self._restorer, *_ = parts_of(ckpt)
 
     def clear_folder(self, manager: Manager, newest: int, *, needs_native: bool) -> Rollback:
         """Moves the later native steps aside. Returns the request for the run, which is at

@@ -67,10 +67,10 @@ class Run:
         self._plan = asked
         self.ckpt = Checkpointer(**_options(asked, first))
         self.job = Job(self.ckpt, WayIn.ATTACHED)
-        self._session, self._restorer, self._saver = parts_of(self.ckpt)
-        self._saver.listener.are_defaults = "stop_signals" not in asked.options
-        self._saver.expect_unsaved_steps()
-        self._restorer.missing.close()
+        self._session, self._restorer, self._schedule, self._saver, _ = parts_of(self.ckpt)
+        self._schedule.listener.are_defaults = "stop_signals" not in asked.options
+        self._restorer.facts.last_step_advice = None
+        self._restorer.facts.is_packed = True
         self._begin()
         #: The request of `--rollback-to`, until the first step after it.
         self._pending: rollback.Pending | None = None
@@ -184,7 +184,7 @@ class Run:
             # A stop needs all managers. With several, it stays the framework's job.
             self._is_listening |= not self._needs_native
             if self._is_listening:
-                self._saver.listener.take_ctrl_c()
+                self._schedule.listener.take_ctrl_c()
             action = self.job.after_step(step, may_stop=self._is_listening)
             self._stops = action is Action.SAVE_AND_STOP
             if self._is_listening and not self._stops and manager.is_preempted(step):

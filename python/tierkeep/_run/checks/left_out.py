@@ -12,15 +12,14 @@ which does not follow the optimizer. Or it may save while gradients wait (`torch
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
-from tierkeep._base._changes import Changes
+from tierkeep._run.checks.observer import Facts, Observer, Saved
 from tierkeep._state import _encoded, _jax, _nnx, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._types import is_copy
 from tierkeep._state.torch import _data_position
-from tierkeep._state.torch._gradients import Gradients
 
 logger = logging.getLogger("tierkeep")
 
@@ -49,25 +48,21 @@ def _warn_of_static(keys: Keys, why: str) -> None:
     )
 
 
-class LeftOut:
+class LeftOut(Observer):
     """What the saves of one Checkpointer leave out."""
 
-    def __init__(self, changes: Changes) -> None:
+    def __init__(self, facts: Facts) -> None:
+        super().__init__(facts)
         #: Copies that the state had at the restore, with a part that each new copy makes anew.
         self._copies: list[tuple[Keys, Any]] = []
-        self.gradients = Gradients(changes)
         #: The names at the top of the state that the restore got.
         self._names: set[Any] = set()
         #: The static numbers of pytree nodes at the start, and how many saves have followed.
         self._static: dict[Keys, Any] = {}
         self._saves = 0
 
-    def look(self, state: Any, strict: bool = True, beside: Sequence[Any] = ()) -> None:
-        """Called with the state that the training begins with, and the objects that are saved
-        beside it. `strict`: every name had to fit.
-        """
-        self._names = set(state) if strict and isinstance(state, dict) else set()
-        torch = _types.torch_if_imported()
+    def training(self, step: int, state: Any, *, is_strict: bool) -> None:
+        self._names = set(state) if is_strict and isinstance(state, dict) else set()
         found = _tree.leaves(state, tensors=False, is_leaf=is_copy)
         self._copies = [(keys, _identity(live)) for keys, live in found if is_copy(live)]
         self._static, self._saves = {}, 0
@@ -77,17 +72,16 @@ class LeftOut:
                 self._static[keys] = live
             elif (_encoded.accessors(live) or _tree.is_object(live)) and id(live) not in saved:
                 _warn_of_static(keys, "has a state")
-        if torch is None:
+        if _types.torch_if_imported() is None:
             return
-        others = [*beside, *(one for _, one in found)]
+        others = [*self.facts.beside, *(one for _, one in found)]
         for keys, live in found:
             is_loader = _data_position.is_loader(live)
             if is_loader and (why := _data_position.inexact(live, others)):
                 logger.warning("%s cannot resume exactly: %s", place(keys), why)
-        self.gradients.watch(live for _, live in found if not is_copy(live))
 
-    def report(self, step: int, state: Any) -> None:
-        """Called with each state that is saved."""
+    def saved(self, save: Saved) -> None:
+        step, state = save.step, save.state
         for keys, identity in self._copies:
             live = _tree.at(state, keys)
             if is_copy(live) and _identity(live) is identity:
@@ -115,7 +109,7 @@ class LeftOut:
                 ", ".join(sorted(map(repr, missing))),
             )
             self._names = set()
-        self.gradients.note_save(step)
+        self.facts.gradients.note_save(step)
 
 
 def _identity(copy: dict[str, Any]) -> Any:

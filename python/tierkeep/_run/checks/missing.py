@@ -4,7 +4,7 @@ The check prefers silence to a false alarm: `tierkeep rehearse` is the proof.
 
 # Invariants
 
-- It warns once, never raises, and calls no `state_dict`, which may be a collective.
+- It warns once, and calls no `state_dict`, which may be a collective.
 - It reads no tensor on a device, and keeps no object of the script alive.
 """
 
@@ -17,10 +17,11 @@ import random
 import re
 import sys
 import weakref
-from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from collections.abc import Iterable
+from typing import Any
 
 from tierkeep._base.settings._versions import module_if_has
+from tierkeep._run.checks.observer import Facts, Observer, Saved
 from tierkeep._state import _encoded, _tree, _types, _variables
 from tierkeep._state._rng import Rng
 from tierkeep._state._variables import attributes, kind_of
@@ -50,101 +51,70 @@ _VALUES_MAX = 2000
 _checks: weakref.WeakSet[MissingState] = weakref.WeakSet()
 
 
-class Framework(NamedTuple):
-    """What the check needs to know from an integration that builds the state for the script."""
+class MissingState(Observer):
+    """Only the first rank warns. The others note the state, for the checks of other Checkpointers
+    in their process.
+    """
 
-    #: A sentence on how the script gets objects saved, with `{}` for their names.
-    fix: str
-    #: Returns the objects that the framework saves in a form of its own, or None if the script has
-    #: hooks that may save anything.
-    saves: Callable[[], list[Any] | None]
-    #: Whether it runs the loop. It then resumes the data and the random numbers by itself.
-    is_trainer: bool = False
-
-
-class MissingState:
-    """The check of one Checkpointer."""
-
-    def __init__(self) -> None:
-        self._is_due = self._warns = False
+    def __init__(self, facts: Facts) -> None:
+        super().__init__(facts)
+        self._is_due = facts.policy.check_state
         self._first_step = 0
         #: Set if an optimizer had not stepped at the last check: the step of the next one.
         self._again_at: int | None = None
         #: The positions of generators, optimizers and loaders before training, by `_identity`.
         self._globals: dict[str, tuple[Any, Any]] = {}
         self._positions: dict[tuple[str, int], Any] = {}
-        self.saved: _Saved | None = None
-        #: Objects that a loop saves beside the state, or weak references to them.
-        self.beside: list[Any] = []
-        #: An integration sets this before its first save.
-        self.framework: Framework | None = None
-
-    def enable(self, warns: bool) -> None:
-        """Turns the check on. Without `warns`, it only notes the state, for the checks of other
-        Checkpointers in this process.
-        """
-        self._is_due, self._warns = True, warns
+        self.contents: _Contents | None = None
         _checks.add(self)
-        self.begin(0, None)
 
-    def close(self) -> None:
-        """Turns the check off. So does an integration that only stores what a framework has
-        packed, because that state does not show which of the script's objects it comes from.
-        """
-        self._is_due, self.framework = False, None
-        _checks.discard(self)
+    def opened(self) -> None:
+        self.training(0, None, is_strict=False)  # A script may train without a restore.
 
-    def begin(self, step: int, state: Any) -> None:
-        """Called before training, which continues from `step`."""
-        if not self._is_due:
+    def training(self, step: int, state: Any, *, is_strict: bool) -> None:
+        if not self._is_due or self.facts.is_packed:
             return
-        try:
-            found = _variables.training_objects()
-            self._positions = {_identity(n, kind, v): _position(kind, v) for n, kind, v in found}
-            self._first_step, self._again_at = step, None
-            self.saved = None if state is None else _Saved(state)
-            # Otherwise the script has yet to create its model, which draws random numbers too.
-            if state is not None or any(kind == "optimizer" for _, kind, _ in found):
-                self._globals = _global_generators()
-        except Exception:
-            logger.debug("the check for missing state failed", exc_info=True)
+        found = _variables.training_objects()
+        self._positions = {_identity(n, kind, v): _position(kind, v) for n, kind, v in found}
+        self._first_step, self._again_at = step, None
+        self.contents = None if state is None else _Contents(state)
+        # Otherwise the script has yet to create its model, which draws random numbers too.
+        if state is not None or any(kind == "optimizer" for _, kind, _ in found):
+            self._globals = _global_generators()
 
-    def check(self, step: int, state: Any) -> None:
-        """Called with each state that is saved."""
-        if not (self._is_due and self._warns) or step <= self._first_step:
+    def saved(self, save: Saved) -> None:
+        if not self._is_due or self.facts.is_packed or not self.facts.session.is_first:
             return
-        if step < (self._again_at or 0):
+        if save.step <= self._first_step or save.step < (self._again_at or 0):
             return
-        self._is_due = False
-        try:
-            missing = self._missing(step, state)
-        except Exception:
-            logger.debug("the check for missing state failed", exc_info=True)
-            return
-        if missing:
+        self._is_due, framework = False, self.facts.framework
+        if missing := self._missing(save.step, save.state):
             self._is_due = False
-            fix = "Add {} to the state" if self.framework is None else self.framework.fix
+            fix = "Add {} to the state" if framework is None else framework.fix
             logger.warning(
                 "the state of step %d lacks %s, so a resumed run will differ from this one. %s. "
                 "`tierkeep rehearse` tests a resume, and %s turns this warning off",
-                step,
+                save.step,
                 " and ".join(missing),
                 fix.format(", ".join(missing.values())),
-                "check_state=False" if self.framework is None else "TIERKEEP_CHECK_STATE=0",
+                "check_state=False" if framework is None else "TIERKEEP_CHECK_STATE=0",
             )
+
+    def closing(self) -> None:
+        _checks.discard(self)
 
     def _missing(self, step: int, state: Any) -> dict[str, str]:
         """Maps the description of each missing object to what the script has to add."""
-        framework = self.framework
+        framework = self.facts.framework
         if (of_framework := [] if framework is None else framework.saves()) is None:
             return {}
-        before, own = self.saved, _Saved(state)
-        beside = [one() if type(one) is weakref.ref else one for one in self.beside]
+        before, own = self.contents, _Contents(state)
+        beside = [one() if type(one) is weakref.ref else one for one in self.facts.beside]
         own.add([*beside, *of_framework])
-        self.saved = own
+        self.contents = own
         if before is not None and before.modules != own.modules:
             self._globals = {}  # A new model has drawn its weights.
-        states = [check.saved for check in _checks if check.saved is not None]
+        states = [check.contents for check in _checks if check.contents is not None]
         found = _variables.training_objects()
         missing, is_first = {}, self._again_at is None
         for name, kind, value in found:
@@ -167,10 +137,10 @@ class MissingState:
                 missing[f"the random state of {', '.join(used)}"] = '"rng": tierkeep.Rng()'
         return missing
 
-    def _is_used(self, name: str, kind: str, value: Any, saved: _Saved) -> bool:
+    def _is_used(self, name: str, kind: str, value: Any, saved: _Contents) -> bool:
         now = _position(kind, value)
         has_moved = bool(self._positions.get(_identity(name, kind, value), now) != now)
-        if self.framework is not None and self.framework.is_trainer:
+        if self.facts.framework is not None and self.facts.framework.is_trainer:
             # The trainer of an earlier stage still has its optimizer for the same model.
             return has_moved and kind in ("optimizer", "scheduler")
         if kind == "optimizer":
@@ -188,7 +158,7 @@ def unsaved(state: Any) -> list[tuple[str, str, bool]]:
     """(name, kind, whether the state has another of that kind) for the script's objects that are
     not in `state`, whether or not training has used them.
     """
-    saved = _Saved(state)
+    saved = _Contents(state)
     found = [one for one in _variables.training_objects() if not _is_plain_sgd(one[2])]
     lacks = {name: kind for name, kind, value in found if not saved.has(_key(name), kind, value)}
     kinds = {kind for name, kind, _ in found if name not in lacks}
@@ -206,7 +176,7 @@ def _is_plain_sgd(value: Any) -> bool:
     return is_sgd and not any(group["momentum"] for group in value.param_groups)
 
 
-class _Saved:
+class _Contents:
     """What a state contains, or may contain through the `state_dict` of one of its objects."""
 
     def __init__(self, state: Any) -> None:

@@ -1,19 +1,50 @@
-"""What `restore` logs about a new run, and about other tools' checkpoints in its folder."""
+"""Warns if a start does not use a checkpoint: that of `init_from`, or another tool's."""
 
 from __future__ import annotations
 
 import logging
 import os
+from typing import Any
 
+from tierkeep._restore._plan import RestoreOptions
+from tierkeep._restore._request import Request
+from tierkeep._run.checks.observer import Observer
+from tierkeep._tierkeep import Found
 from tierkeep._weights import _formats
 
 logger = logging.getLogger("tierkeep")
 
 
-def begins_new(destination: str, *, init_from: str | None = None) -> None:
-    """Logs that a run begins at step 0."""
-    if not warn_of_other_tools(destination, "training starts at step 0", init_from):
-        logger.info("%s has no checkpoint yet: training starts at step 0", destination)
+class OtherTools(Observer):
+    """Only rank 0 looks at the folder."""
+
+    def starting(self, *, has_restored: bool) -> None:
+        run = self.facts.session.run
+        if self.facts.session.rank != 0:
+            return
+        if not has_restored:
+            warn_of_other_tools(run, "a new run starts")
+        elif not warn_of_other_tools(run, "training starts at step 0", self.facts.init_from):
+            logger.info("%s has no checkpoint yet: training starts at step 0", run)
+
+    def resuming(self, found: Found, state: Any, request: Request, options: RestoreOptions) -> None:
+        if self.facts.init_from is not None and request.include is not None:
+            logger.warning(
+                "this run has checkpoints of its own, so init_from has no effect, and "
+                "include=%r leaves all else as the script has it: leave out include from now on",
+                request.include,
+            )
+        run = self.facts.session.run
+        # It may be a bucket, or a folder that only the agent has.
+        for name in os.listdir(run) if self.facts.session.rank == 0 and os.path.isdir(run) else ():
+            is_newer = (_formats.step_in_name(name) or 0) > found.step
+            if is_newer and (tool := _formats.tool_of(os.path.join(run, name))):
+                logger.warning(
+                    "the run resumes from tierkeep's step %d, but %s has written the newer %s. To "
+                    "continue from there, start a run in another folder with resume_from=%r",
+                    *(found.step, tool, name, run),
+                )
+                return
 
 
 def warn_of_other_tools(destination: str, result: str, init_from: str | None = None) -> bool:
@@ -33,20 +64,3 @@ def warn_of_other_tools(destination: str, result: str, init_from: str | None = N
             found[-1].path,
         )
     return bool(found)
-
-
-def warn_of_newer(destination: str, step: int) -> None:
-    """Warns if another tool has written a step after `step` into the run's folder."""
-    try:
-        names = os.listdir(destination)
-    except OSError:  # A bucket, or a folder that only the agent has.
-        return
-    for name in names:
-        path = os.path.join(destination, name)
-        if (_formats.step_in_name(name) or 0) > step and (tool := _formats.tool_of(path)):
-            logger.warning(
-                "the run resumes from tierkeep's step %d, but %s has written the newer %s. To "
-                "continue from there, start a run in another folder with resume_from=%r",
-                *(step, tool, name, destination),
-            )
-            return

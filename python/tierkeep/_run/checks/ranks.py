@@ -8,9 +8,9 @@ the run's folder. A rank also records its differences in that folder, for the ne
 
 - If all ranks save, nothing is compared or written.
 - States are compared before a resume overwrites them, at the first step, and at `_CHECKED_SAVES`.
-  Every other step and save only increments a counter.
+  Every other save only increments a counter.
 - There is no collective, and training never waits for another rank: a background thread does the
-  exchange. `close` waits for it for at most `_CLOSE_SECONDS`.
+  exchange. `closing` waits for it for at most `_CLOSE_SECONDS`.
 - Only fingerprints of the same attempt and step are compared.
 - A comparison that fails is logged, and fails nothing else.
 """
@@ -33,11 +33,12 @@ from tierkeep._base.settings._address import is_url
 from tierkeep._cluster.ranks.entries import SharedEntries
 from tierkeep._cluster.ranks.group import listed
 from tierkeep._cluster.ranks.store import until
-from tierkeep._run._session import Session
+from tierkeep._restore._plan import RestoreOptions
+from tierkeep._restore._request import Request
 from tierkeep._run.checks.fingerprint import Fingerprint
-from tierkeep._state._paths import Exclude, Include, Keys, place
+from tierkeep._run.checks.observer import Facts, Observer, Saved
+from tierkeep._state._paths import Exclude, Keys, place
 from tierkeep._state._rng import positions
-from tierkeep._state._script import Script
 from tierkeep._tierkeep import Found
 
 logger = logging.getLogger("tierkeep")
@@ -53,15 +54,16 @@ _ADVICE = (
 )
 
 
-class RankCheck:
+class RankCheck(Observer):
     """One rank's part in the comparison."""
 
-    def __init__(self, session: Session, script: Script) -> None:
-        self._script = script
+    def __init__(self, facts: Facts) -> None:
+        super().__init__(facts)
+        session = facts.session
         self._positions: dict[str, tuple[int, int]] = {}
         self._session, savers = session, session.settings["savers"]
         self._is_on, self._saves = len(savers) < session.world_size, session.rank in savers
-        self._save_count, self._has_stepped = 0, False
+        self._save_count = 0
         self._threads: list[threading.Thread] = []
         self._deadline = math.inf
         self._lock = threading.Lock()
@@ -69,9 +71,10 @@ class RankCheck:
         self._differing: dict[Keys, None] = {}
         self._reported: set[Keys] = set()
 
-    def before_resume(self, found: Found, state: Any, include: Include, exclude: Exclude) -> None:
+    def resuming(self, found: Found, state: Any, request: Request, options: RestoreOptions) -> None:
         """Warns if the resume will replace this rank's own values with those of another rank."""
-        included, excluded = copy.deepcopy((include, exclude))  # They record their matches.
+        # They record their matches.
+        included, excluded = copy.deepcopy((options.include, options.exclude or Exclude()))
 
         def is_restored(keys: Keys) -> bool:
             parents = [keys[:depth] for depth in range(len(keys) + 1)]
@@ -94,16 +97,16 @@ class RankCheck:
             # Without tensors: a new model may be random on each rank, which a resume repairs.
             self._start("resume", found.step, lambda: Fingerprint(state, False, excluded), report)
 
-    def after_step(self, step: int, state: Any, *, is_saved: bool) -> None:
-        """Called for each step, after its save if it has one."""
-        if not self._is_on:
-            return
-        self._save_count += is_saved
-        is_due = self._save_count in _CHECKED_SAVES if is_saved else not self._has_stepped
-        self._has_stepped = True
-        if not is_due:
-            return
+    def skipped(self, step: int, state: Any) -> None:
+        if self._is_on and not self._save_count:
+            self._compare(step, state, is_saved=False)
 
+    def saved(self, save: Saved) -> None:
+        self._save_count += 1
+        if self._is_on and self._save_count in _CHECKED_SAVES:
+            self._compare(save.step, save.state, is_saved=True)
+
+    def _compare(self, step: int, state: Any, *, is_saved: bool) -> None:
         def report(paths: list[Keys]) -> None:
             session = self._session
             if named := self._name_new(paths):
@@ -119,14 +122,14 @@ class RankCheck:
 
     def _fingerprint(self, state: Any) -> Fingerprint:
         taken = Fingerprint(state, True, None)
-        before, now = self._positions, positions(self._script.seeds)
+        before, now = self._positions, positions(self.facts.script.seeds)
         # A generator that only the saving rank uses, as for an evaluation, is no loss.
         used = {name: at for name, at in now.items() if self._saves or before.get(name, at) != at}
         taken.add_generators(used)
         self._positions = now
         return taken
 
-    def close(self) -> None:
+    def closing(self) -> None:
         """Gives comparisons in progress a moment to finish."""
         now = time.monotonic()
         self._deadline = now + _CLOSE_SECONDS / 2

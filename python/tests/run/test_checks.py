@@ -1,0 +1,67 @@
+"""Checks only observe a run."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+import tierkeep
+from tierkeep._run import checks
+from tierkeep._run.checks import schedule
+from tierkeep._run.checks.observer import Observer, Saved
+
+METHODS = {name for name in vars(Observer) if not name.startswith("_")}
+
+
+@pytest.fixture
+def calls(monkeypatch):
+    """Puts a check that fails in every method before the real ones, and lists its calls."""
+    seen = []
+
+    def failing(name):
+        def method(*_, **__):
+            seen.append(name)
+            raise RuntimeError(name)
+
+        return method
+
+    broken = type("Broken", (Observer,), {name: failing(name) for name in METHODS})
+    monkeypatch.setattr(checks, "OBSERVERS", (broken, *checks.OBSERVERS))
+    return seen
+
+
+def test_failing_check_fails_neither_the_run_nor_the_other_checks(run, calls, caplog):
+    state = {"w": np.zeros(4)}
+    with tierkeep.Checkpointer(run, every=2) as ckpt:
+        assert ckpt.restore(state) is None
+        for step in (1, 2, 3, 1):
+            ckpt.step(step, {"w": np.full(4, float(step))})
+    with tierkeep.Checkpointer(run) as ckpt:
+        assert ckpt.restore(state).step == 2
+    assert state["w"][0] == 2
+    assert set(calls) == METHODS
+    assert "steps must increase" in caplog.text
+    assert "training reached step 3" in caplog.text
+
+
+def test_only_the_first_step_without_a_save_runs_checks(run, calls):
+    with tierkeep.Checkpointer(run, every=100) as ckpt:
+        for step in range(1, 100):
+            ckpt.step(step, {"w": np.zeros(4)})
+        assert calls == ["opened", "skipped"]
+
+
+@pytest.mark.parametrize(("stall", "lines"), [(0.04, 0), (0.06, 1), (2.0, 1)])
+def test_default_schedule_is_reported_once_above_five_percent(capsys, monkeypatch, stall, lines):
+    counters = {"stall_seconds": 100.0}  # The first save has allocated the slots.
+    session = SimpleNamespace(is_first=True, counters=lambda: counters)
+    policy = SimpleNamespace(is_default=True)
+    cost = schedule.DefaultCost(SimpleNamespace(session=session, policy=policy))
+    clock = SimpleNamespace(monotonic=lambda: step + counters["stall_seconds"])
+    monkeypatch.setattr(schedule, "time", clock)
+    for step in range(1, 1000):
+        counters["stall_seconds"] += stall
+        cost.saved(Saved(step, {}, {}, is_scheduled=True, is_repeated=False))
+    assert capsys.readouterr().err.count("of its time in saves") == lines
