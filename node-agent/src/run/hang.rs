@@ -2,7 +2,7 @@
 //!
 //! From its first step until it closes, each rank keeps a file `steps-<pid>` among the reports, and holds a
 //! lock on it. The rank rewrites the file after each step, and while any rank of the job waits for tierkeep
-//! (`python/tierkeep/_run/_heartbeat.py`). At [`DUMP`] it writes its stacks to `stacks-<pid>`.
+//! (`python/tierkeep/_run/_supervisor.py`). At [`DUMP`] it writes its stacks to `stacks-<pid>`.
 //!
 //! # Invariants
 //!

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import tierkeep
-from tierkeep._run import _update_wait
+from tierkeep._run import _schedule
 
 
 def warnings(caplog):
@@ -83,14 +83,14 @@ def test_resume_equals_the_plain_script(run, caplog):
     ],
 )
 def test_every_script_gets_checkpoints(run, caplog, monkeypatch, job, every, expected):
-    monkeypatch.setattr(_update_wait, "_UPDATES_MAX", 3)
-    monkeypatch.setattr(_update_wait, "_STEPS_MAX", 8)
+    monkeypatch.setattr(_schedule, "_UPDATES_MAX", 3)
+    monkeypatch.setattr(_schedule, "_STEPS_MAX", 8)
     assert saved_steps(run, Job(**job), 20, every=every) == expected
     assert not [text for text in warnings(caplog) if "same weights" not in text]
 
 
 def test_wait_ends_after_its_time(run, caplog, monkeypatch):
-    monkeypatch.setattr(_update_wait, "_SECONDS_MAX", 0)
+    monkeypatch.setattr(_schedule, "_SECONDS_MAX", 0)
     assert saved_steps(run, Job(), 8, every=2) == [2, 4, 6, 8]
     (text,) = warnings(caplog)
     assert "step 6 was saved between a backward pass and optimizer.step()" in text

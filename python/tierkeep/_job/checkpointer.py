@@ -43,13 +43,12 @@ from tierkeep._restore._request import Request
 from tierkeep._run import _atexit, _new_settings, _rollback
 from tierkeep._run._closer import Closer
 from tierkeep._run._events import Callback
-from tierkeep._run._optimizer_guard import FENCE_SECONDS
 from tierkeep._run._policy import Policy
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._saver import Saver
 from tierkeep._run._saves import Saves, disk_failures
 from tierkeep._run._schedule import Schedule
-from tierkeep._run._session import Session
+from tierkeep._run._session import FENCE_SECONDS, Session
 from tierkeep._state._script import has_room_for_record
 from tierkeep._tierkeep import Save
 from tierkeep.errors import CorruptError, InvalidError, TierkeepError
@@ -391,12 +390,12 @@ class Checkpointer:
 
             publisher = Publisher(publish, session.addresses, storage_options)
         self._session, self._ranks, self._policy = session, found, policy
-        self._publisher = publisher if found.rank == min(session.settings["savers"]) else None
+        self._publisher = publisher if session.is_first else None
         self._saves = Saves(accepts_skips=policy.busy == "skip")
         self._restorer = Restorer(session, self._saves, policy, fresh, origin, old, resume_step)
-        self._schedule = Schedule(session, self._restorer, self._saves, policy)
+        self._schedule = Schedule(session, self._restorer)
         parts = (session, self._restorer, self._schedule)
-        self._saver = Saver(*parts, self._saves, policy, self._publisher)
+        self._saver = Saver(*parts, self._publisher)
         self._closer = Closer(*parts, self._saver)
         self._parts = Parts(*parts, self._saver, self._closer)
         session.callbacks.append(disk_failures(weakref.ref(self._saves)))

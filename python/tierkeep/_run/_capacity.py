@@ -9,7 +9,7 @@ import collections
 import functools
 from typing import Any
 
-from tierkeep._cluster.ranks.group import RANKS_MAX, Group
+from tierkeep._cluster.ranks.group import RANKS_MAX
 from tierkeep._run._session import Session
 from tierkeep._tierkeep import size_in_words
 from tierkeep.errors import InvalidError
@@ -45,14 +45,10 @@ class CapacityCheck:
         if disk is None:
             return None
         own, judge = [*disk, shard_bytes], functools.partial(refusal, session.run)
-        group = None
-        if 1 < session.world_size <= RANKS_MAX:
-            group = Group.named(
-                session.rank, session.world_size, f"{session.handle.attempt_name()}"
-            )
+        group = session.group("capacity") if 1 < session.world_size <= RANKS_MAX else None
         agreed: str | None = None
         if group is not None:
-            agreed = group.try_decide("capacity", own, judge, _WAIT_SECONDS, lambda: False)
+            agreed = group.try_decide("fits", own, judge, _WAIT_SECONDS, lambda: False)
         return judge([own]) if agreed is None else agreed
 
 

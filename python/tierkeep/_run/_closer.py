@@ -7,8 +7,7 @@ import logging
 from collections.abc import Callable
 
 from tierkeep._run import _abort
-from tierkeep._run._after_stop import left_tags
-from tierkeep._run._left_step import Left, LeftStep
+from tierkeep._run._left_step import Left, LeftStep, left_tags
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._saver import Saver
 from tierkeep._run._saves import failure, most_durable, not_there, with_way_out

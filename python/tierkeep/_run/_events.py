@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import atexit
 import logging
-import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
@@ -52,34 +51,13 @@ class Event:
 Callback = Callable[[Event], object]
 
 
-class EventDispatcher:
-    """The thread that reports the events of one handle. It calls each of `callbacks`, also
-    those that are added later.
-    """
-
-    def __init__(
-        self,
-        events: Events,
-        rank: int,
-        world_size: int,
-        callbacks: list[Callback],
-        advisor: Advisor,
-    ) -> None:
-        arguments = (events, callbacks, advisor, rank, f"rank {rank}: " if world_size > 1 else "")
-        self._thread = threading.Thread(
-            target=_dispatch_all, args=arguments, name="tierkeep-events", daemon=True
-        )
-        self._thread.start()
-
-    def join(self, timeout_s: float) -> None:
-        """Waits until all events of a closed handle are reported."""
-        if threading.current_thread() is not self._thread:
-            self._thread.join(timeout_s)
-
-
-def _dispatch_all(
-    events: Events, callbacks: list[Callback], advisor: Advisor, rank: int, prefix: str
+def dispatch(
+    events: Events, callbacks: list[Callback], advisor: Advisor, rank: int, world_size: int
 ) -> None:
+    """The work of the thread. It reports the events of one handle until that is closed, also to
+    callbacks that are added later.
+    """
+    prefix = f"rank {rank}: " if world_size > 1 else ""
     while True:
         try:
             row = events.next(_SECONDS)

@@ -1,12 +1,19 @@
-"""`LeftStep`: the state of a loop that the script has left within a step, as with `break`.
+"""Saves that follow a script's loop, whose steps may not have been trained.
 
-A loop cannot tell `break` from an exception, nor whether the step was trained. So only a clean
-close stores that state, and its tags let it be loaded but not resumed (`_after_stop.py`).
+Such a save gets a tag that names the last trained step. It can be loaded, but the core resumes from
+that step (`core/src/catalog/after_stop.rs`). Repeating steps is safe, and skipping them is not.
+
+`AfterStop` keeps a `save(total, state)` after a stopped loop from marking a half-trained job as
+finished. `LeftStep` has the state of a loop that the script has left within a step. A loop cannot
+tell `break` from an exception, so only a clean close stores that state.
 
 # Invariants
 
-- All ranks save the step, or none does. A single rank's shard could otherwise complete a checkpoint
-  that the others have saved as trained.
+- The tag depends only on the order of calls, so all ranks agree without waiting for each other.
+- A step that was passed to `step` never gets it, and neither does the first save of a stopped loop.
+- Nor does the next number, if the optimizer has stepped between `step` and the check for a stop.
+- All ranks save a left step, or none does. A single rank's shard could otherwise complete a
+  checkpoint that the others have saved as trained.
 - A rank waits for the others only for seconds, unless all have left the loop in the same step.
 - A loop that has not been left does not keep its state or its Checkpointer alive.
 """
@@ -17,7 +24,7 @@ import contextlib
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from tierkeep._cluster.ranks.group import Group
@@ -26,6 +33,66 @@ from tierkeep._run._session import IDLE_SECONDS, Session
 
 #: How long the other ranks may take to leave the loop too.
 _LEAVE_SECONDS = 10.0
+_TAG = "tierkeep.stopped_at:"
+_LEFT_TAG = "tierkeep.left_loop"
+
+
+def stop_tag(step: int) -> str:
+    """The tag of the saves that follow a stop at `step`."""
+    return f"{_TAG}{step}"
+
+
+def left_tags(saved: int) -> list[str]:
+    """The tags of the step in which a script has left its loop. The run resumes from `saved`."""
+    return [stop_tag(saved), _LEFT_TAG]
+
+
+def is_mark(tag: str) -> bool:
+    """Whether this is one of these tags."""
+    return tag == _LEFT_TAG or tag.startswith(_TAG)
+
+
+def stopped_at(tags: Iterable[str]) -> int | None:
+    """The stop's step, if a checkpoint with these tags was saved after a stop."""
+    numbers = (tag.removeprefix(_TAG) for tag in tags if tag.startswith(_TAG))
+    return next((int(number) for number in numbers if number.isdecimal()), None)
+
+
+class AfterStop:
+    """Follows the calls of one attempt. `updates` returns how often the optimizer has stepped."""
+
+    def __init__(self, updates: Callable[[], int]) -> None:
+        self._updates = updates
+        self._updates_at_step = 0
+        # Whether the loop had trained after its newest step when it checked for a stop.
+        self._is_ahead = False
+        self._is_stopped = False
+        # Whether the loop may have run further rounds since the newest step.
+        self._has_continued = True
+        #: The stop's step, once a later one was saved without a call of `step`.
+        self.step: int | None = None
+
+    def note_check(self, stops: bool, calls_step: bool) -> None:
+        """After `stop_requested`. Without calls of `step`, the next save shows where a loop is."""
+        if stops and not self._is_stopped:
+            self._is_ahead = self._updates() > self._updates_at_step
+        self._is_stopped = stops
+        if not stops or not calls_step:
+            self._has_continued = True
+            self.step = None
+
+    def note_trained(self) -> None:
+        """Training has reached a new step."""
+        self._updates_at_step = self._updates()
+        self._is_ahead = False
+        self._has_continued = False
+        self.step = None
+
+    def may_be_untrained(self, ahead: int) -> bool:
+        """Whether a save `ahead` steps after the newest one is the first that follows a stop."""
+        if ahead <= 0 or (ahead == 1 and self._is_ahead):
+            return False
+        return self._is_stopped and not self._has_continued and self.step is None
 
 
 class Left(NamedTuple):
@@ -37,7 +104,7 @@ class Left(NamedTuple):
 
 
 class LeftStep:
-    """One rank's part."""
+    """One rank's part in saving the step in which the loop was left."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -60,7 +127,7 @@ class LeftStep:
         if session.world_size == 1:
             return
         # The group keeps its store, even if the script ends the process group before it closes.
-        self._group = Group.named(session.rank, session.world_size, f"{self._attempt}/left-{step}")
+        self._group = session.group(f"left-{step}")
         if self._group is not None:
             thread = threading.Thread(
                 target=self._group.check_in, name="tierkeep-left", daemon=True

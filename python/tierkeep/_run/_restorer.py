@@ -33,13 +33,12 @@ from tierkeep._restore._request import Request
 from tierkeep._restore._trainable import Repeats
 from tierkeep._restore._upload import Row
 from tierkeep._run import _abort, _early, _rollback
-from tierkeep._run._after_stop import AfterStop, stopped_at
 from tierkeep._run._kept import KeptSteps
+from tierkeep._run._left_step import AfterStop, stopped_at
 from tierkeep._run._new_settings import NewSettings
-from tierkeep._run._optimizer_guard import FENCE_SECONDS
 from tierkeep._run._policy import Policy
 from tierkeep._run._saves import Saves
-from tierkeep._run._session import Session
+from tierkeep._run._session import FENCE_SECONDS, Session
 from tierkeep._run._sources import Sources, is_newest_of_job
 from tierkeep._run.checks import Checks
 from tierkeep._run.checks.observer import Facts, Observer
@@ -159,7 +158,8 @@ class Restorer:
                 "pass only one of them"
             )
         self.resume_from, self._resume_step = resume_from, resume_step
-        self._session, self._saves, self.init_from = session, saves, init_from
+        self._session, self.policy, self.init_from = session, policy, init_from
+        self.saves = saves
         self._fresh = self._was_fresh = fresh
         self.has_begun = False
         #: Whether the last `find` has carried out its `rollback_to`.
@@ -395,7 +395,7 @@ class Restorer:
         self.script.restored(state, None, is_handled)
         if not request.read_only:
             self.newest_step = step
-            self._saves.resume_from(step)
+            self.saves.resume_from(step)
         self._report(f"resumed step {step} from {path}", request)
         return Restored(step, 0, "disk", state, _no_meta())
 
@@ -494,9 +494,9 @@ class Restorer:
         self.has_begun, self._fresh = True, False
         self.newest_step = found.step if found else 0
         self.after_stop = AfterStop(self.gradients.updates)
-        self._saves.resume_from(self.newest_step)
+        self.saves.resume_from(self.newest_step)
         self.kept.follow(self._session.settings)
-        self._saves.resumed_metrics = {} if found is None else found.meta["metrics"]
+        self.saves.resumed_metrics = {} if found is None else found.meta["metrics"]
 
     def _has_checkpoint(self) -> bool:
         return self._session.reader().latest_step(to_read=True) is not None

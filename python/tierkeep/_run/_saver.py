@@ -3,24 +3,23 @@
 from __future__ import annotations
 
 import logging
+import weakref
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from tierkeep._base.settings._checks import numbers, words
-from tierkeep._run._after_stop import is_mark, stop_tag
 from tierkeep._run._capacity import CapacityCheck
-from tierkeep._run._optimizer_guard import Guarded
-from tierkeep._run._policy import Policy
+from tierkeep._run._left_step import is_mark, stop_tag
 from tierkeep._run._restorer import Restorer
-from tierkeep._run._saves import Saves
 from tierkeep._run._schedule import Schedule
 from tierkeep._run._second_save import Change, SecondSaves
-from tierkeep._run._session import Session
+from tierkeep._run._session import FENCE_SECONDS, Session
 from tierkeep._run._skips import Skips
 from tierkeep._run.checks.observer import Observer, Saved
 from tierkeep._state import _jax
+from tierkeep._state.torch._hooks import add_hook, uncompiled
 from tierkeep._tierkeep import Save
-from tierkeep.errors import BugError, InvalidError
+from tierkeep.errors import BugError, DeadlineError, InvalidError
 
 if TYPE_CHECKING:
     from tierkeep._weights._publish import Publisher
@@ -35,18 +34,12 @@ class Saver:
     """The saves of one Checkpointer."""
 
     def __init__(
-        self,
-        session: Session,
-        restorer: Restorer,
-        schedule: Schedule,
-        saves: Saves,
-        policy: Policy,
-        publisher: Publisher | None,
+        self, session: Session, restorer: Restorer, schedule: Schedule, publisher: Publisher | None
     ) -> None:
         self._session, self._restorer, self._schedule = session, restorer, schedule
-        self.saves, self._policy, self.publisher = saves, policy, publisher
+        self.saves, self._policy, self.publisher = restorer.saves, restorer.policy, publisher
         self.guarded = Guarded(session)
-        self.second_saves = SecondSaves(session, restorer, saves)
+        self.second_saves = SecondSaves(session, restorer)
         self.capacity = CapacityCheck(session)
         self._skips = Skips(session)
         self._has_stall_begun = False
@@ -189,3 +182,53 @@ class Saver:
         if kept.is_pinned:
             handle.pin(step, True)
         return save
+
+
+class Guarded:
+    """The optimizers that wait for the background copy of `capture="overlap"`."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._optimizers: list[weakref.ref[Any]] = []
+
+    def live(self) -> list[Any]:
+        """The guarded optimizers that still exist."""
+        return [optimizer for one in self._optimizers if (optimizer := one()) is not None]
+
+    def add(self, optimizer: Any) -> None:
+        """Adds the hooks to an optimizer, once.
+
+        Raises:
+            InvalidError: this optimizer has no such hooks.
+        """
+        if not hasattr(optimizer, "register_step_pre_hook"):
+            raise InvalidError(
+                f"guard() needs register_step_pre_hook, which {type(optimizer)} does not have"
+            )
+        if any(optimizer is one for one in self.live()):
+            return
+        weak = weakref.ref(self)
+
+        def wait(*_: object) -> None:
+            guarded = weak()
+            if guarded is not None:
+                guarded.wait()
+
+        add_hook(self._session.changes, optimizer.register_step_pre_hook, uncompiled(wait))
+        if hasattr(optimizer, "register_load_state_dict_pre_hook"):
+            add_hook(self._session.changes, optimizer.register_load_state_dict_pre_hook, wait)
+        self._optimizers.append(weakref.ref(optimizer))
+
+    def wait(self) -> None:
+        """Waits so that no later change by the caller gets into the copy. For tensors on a device,
+        the caller's stream waits; for tensors on the host, the caller does.
+
+        Raises:
+            DeadlineError: the copy does not end.
+        """
+        session = self._session
+        if not session.is_ours:
+            return
+        session.stager.order()
+        if session.opened is not None and not session.opened.fence_host(FENCE_SECONDS):
+            raise DeadlineError(f"the copy of the state did not end within {FENCE_SECONDS} s")

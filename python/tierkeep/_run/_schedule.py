@@ -1,7 +1,15 @@
-"""`Schedule`: decides which steps of one rank are saved, and after which one it stops."""
+"""`Schedule`: decides which steps of one rank are saved, and after which one it stops.
+
+# Invariants
+
+- All ranks wait for an update or none does, if all ask. Ranks that cannot agree never wait.
+- A step looks at the gradients only if it would otherwise save, stop, or plan either.
+- Every wait ends, even if the script never uses or clears some gradients.
+"""
 
 from __future__ import annotations
 
+import logging
 import operator
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -13,14 +21,17 @@ from tierkeep._base.settings._checks import integer, numbers
 from tierkeep._run import _stop
 from tierkeep._run._agreement import Agreement
 from tierkeep._run._left_step import Left
-from tierkeep._run._policy import Policy
 from tierkeep._run._restorer import Restorer
-from tierkeep._run._saves import Saves
 from tierkeep._run._session import Session
-from tierkeep._run._update_wait import UpdateWait
 from tierkeep._run.checks.observer import Observer
+from tierkeep._state.torch._gradients import Gradients
 from tierkeep.errors import InvalidError
 
+logger = logging.getLogger("tierkeep")
+
+#: A wait for an update ends after so many steps, or steps in which some optimizer has stepped, or
+#: seconds.
+_STEPS_MAX, _UPDATES_MAX, _SECONDS_MAX = 1024, 32, 600.0
 # A metric that every step has may improve at every step. It causes saves only while all saves have
 # taken less than these seconds plus this share of the job's time.
 _BEST_SECONDS, _BEST_SHARE = 60.0, 0.05
@@ -41,10 +52,11 @@ class Owed:
 class Schedule:
     """The steps of one Checkpointer."""
 
-    def __init__(self, session: Session, restorer: Restorer, saves: Saves, policy: Policy) -> None:
-        self._session, self._restorer, self._saves, self._policy = session, restorer, saves, policy
+    def __init__(self, session: Session, restorer: Restorer) -> None:
+        self._session, self._restorer = session, restorer
+        self._policy = policy = restorer.policy
         self._kept, self._agreement = restorer.kept, Agreement(session)
-        self._update = UpdateWait(restorer.gradients, self._agreement)
+        self._update = _UpdateWait(restorer.gradients, self._agreement)
         self.owed: Owed | None = None
         # The attempt and the step for which `every="auto"` has last asked for a save.
         self._auto_saved: tuple[int | None, int] | None = None
@@ -264,7 +276,7 @@ class Schedule:
     def _ranks_stop(self) -> bool:
         asked = _stop.requested(self.listener)
         if self._session.world_size == 1:
-            newest = self._saves.newest
+            newest = self._restorer.saves.newest
             is_saved = newest is not None and newest.step >= self._restorer.newest_step
             asked = self._last_step.ends(asked, is_saved and not self._update.is_waiting)
         elif self._update.is_waiting:
@@ -288,3 +300,65 @@ class Schedule:
 def _is_multiple(step: int, before: int, intervals: Iterable[int | None], above: int = 1) -> bool:
     """Whether `step` is new, and a multiple of an interval that is larger than `above`."""
     return step > before and any(n and n > above and step % n == 0 for n in intervals)
+
+
+@dataclass
+class _Wait:
+    began: float
+    #: The result of `Gradients.updates` at the last step.
+    count: int
+    steps: int = 0
+    updates: int = 0
+
+
+class _UpdateWait:
+    """Puts off scheduled saves and stops while gradients wait for an optimizer."""
+
+    def __init__(self, gradients: Gradients, agreement: Agreement) -> None:
+        self._gradients, self._agreement = gradients, agreement
+        #: A script may keep its number while it accumulates, so the calls with it are counted.
+        self._step = self._repeats = -1
+        self._is_urgent = False
+        #: None until the step asks.
+        self._answer: bool | None = False
+        self._wait: _Wait | None = None
+        #: Those whose gradients have outlasted a wait.
+        self._ignored: set[int] = set()
+
+    def begin_step(self, step: int, *, may_accumulate: bool, is_urgent: bool) -> None:
+        """`may_accumulate` is the same on all ranks. `is_urgent`: this rank prefers not to wait."""
+        self._gradients.end_round()
+        self._repeats = self._repeats + 1 if step == self._step else 0
+        self._step, self._is_urgent = step, is_urgent
+        if not self._answer:
+            self._wait = None
+        self._answer = None if may_accumulate else False
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether `waits` has returned True in this step."""
+        return bool(self._answer)
+
+    def waits(self) -> bool:
+        """Whether this step neither saves by the schedule nor stops."""
+        if self._answer is None:
+            self._answer = self._agreement.waits(f"{self._step}-{self._repeats}", self._proposes)
+        return self._answer
+
+    def _proposes(self) -> bool:
+        waiting = self._gradients.waiting(self._ignored)
+        if not waiting:
+            self._ignored.clear()
+        if self._is_urgent or waiting <= self._ignored:
+            return False
+        now, count = time.monotonic(), self._gradients.updates()
+        wait = self._wait = self._wait or _Wait(now, count)
+        wait.steps += 1
+        wait.updates += count > wait.count
+        wait.count = count
+        if wait.steps > _STEPS_MAX or wait.updates >= _UPDATES_MAX:
+            self._ignored |= waiting
+        elif now - wait.began < _SECONDS_MAX:
+            return True
+        logger.info("step %d no longer waits for an optimizer to use its gradients", self._step)
+        return False

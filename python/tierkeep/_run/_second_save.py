@@ -20,10 +20,9 @@ import os
 from typing import Any, NamedTuple
 
 from tierkeep._base._facts import StepInfo
-from tierkeep._cluster.ranks.group import Group
-from tierkeep._run._after_stop import is_mark
+from tierkeep._run._left_step import is_mark
 from tierkeep._run._restorer import Restorer
-from tierkeep._run._saves import Saves, most_durable
+from tierkeep._run._saves import most_durable
 from tierkeep._run._session import IDLE_SECONDS, Session
 from tierkeep.errors import FencedError, InvalidError, UnavailableError
 
@@ -53,8 +52,8 @@ class Kept(NamedTuple):
 class SecondSaves:
     """One rank's part."""
 
-    def __init__(self, session: Session, restorer: Restorer, saves: Saves) -> None:
-        self._session, self._restorer, self._saves = session, restorer, saves
+    def __init__(self, session: Session, restorer: Restorer) -> None:
+        self._session, self._restorer = session, restorer
         self._rounds: collections.Counter[str] = collections.Counter()
 
     def make_room(self, step: int, change: Change, *, is_asked_for: bool) -> Kept | None:
@@ -86,10 +85,9 @@ class SecondSaves:
         session = self._session
         if session.world_size == 1:
             return own
-        name = f"{session.handle.attempt_name()}/again-{step}"
-        group = Group.named(session.rank, session.world_size, name)
-        if group is None:
+        if (group := session.group(f"again-{step}")) is None:
             return None
+        name = f"{session.handle.attempt_name()}-{step}"
         self._rounds[name] += 1
         seconds = _WAIT_SECONDS if own.weights is None else _LAST_WAIT_SECONDS
         answer = group.try_decide(str(self._rounds[name]), own, _joined, seconds, lambda: False)
@@ -128,7 +126,7 @@ class SecondSaves:
             if (first := handle.add_to_saved(step, ({}, []))) is None:
                 return
             handle.promote(step)
-            self._saves.wait_all("object", IDLE_SECONDS)
+            self._restorer.saves.wait_all("object", IDLE_SECONDS)
             first.wait(most_durable(first), IDLE_SECONDS)
 
     def kept_before(self, step: int) -> int | None:

@@ -37,8 +37,8 @@ from tierkeep._base.settings._address import is_url
 from tierkeep._base.settings._job_name import derived
 from tierkeep._cluster.nodes import Nodes
 from tierkeep._cluster.ranks.group import Group, Judge
-from tierkeep._run import _heartbeat, _supervisor
-from tierkeep._run._events import Callback, EventDispatcher
+from tierkeep._run import _supervisor
+from tierkeep._run._events import Callback, dispatch
 from tierkeep._run._store_once import StoreOnce
 from tierkeep._state._size import bytes_at_least
 from tierkeep._state.device import _numa
@@ -62,6 +62,8 @@ _ON_DISK = "_memory"
 
 _ABORT_SECONDS = 5.0
 _DECIDE_SECONDS = 1800.0
+#: No copy of a state takes this long, so something hangs.
+FENCE_SECONDS = 600.0
 
 #: `close` logs its wait for the bucket after so long without progress.
 _QUIET_SECONDS = 15.0
@@ -102,9 +104,10 @@ class Session:
         self.nodes = Nodes(self._path, settings, agent, fresh)
         self.store_once = StoreOnce(self.nodes, settings, allow_pickle)
         self._is_set_up = False
-        self._pid = os.getpid()
+        #: The process that this session belongs to.
+        self.pid = os.getpid()
         self._lock = threading.Lock()
-        self._dispatcher: EventDispatcher | None = None
+        self._dispatcher: threading.Thread | None = None
         self.stager = Stager()
         self.changes = Changes()
         self.advisor = Advisor()
@@ -118,9 +121,7 @@ class Session:
         self.is_saving = False
         self.is_closing = False
         self.closed = False
-        self._open_rank = _supervisor.OpenRank()
-        self._wants_heartbeat = _heartbeat.is_wanted()
-        self._heartbeat: _heartbeat.Heartbeat | None = None
+        self._open_rank = _supervisor.OpenRank(self.rank, self.world_size)
         self._has_begun = False
         self._begun_with: tuple[Any, ...] = ("newest",)
         self._numa_node: int | None = None
@@ -130,7 +131,7 @@ class Session:
     @property
     def is_ours(self) -> bool:
         """False in a forked child."""
-        return os.getpid() == self._pid
+        return os.getpid() == self.pid
 
     @property
     def is_usable(self) -> bool:
@@ -151,11 +152,6 @@ class Session:
         return os.fsdecode(self.settings["destination"])
 
     @property
-    def pid(self) -> int:
-        """The process that this session belongs to."""
-        return self._pid
-
-    @property
     def handle(self) -> Handle:
         """The handle on the rank. The first use takes the rank.
 
@@ -167,7 +163,7 @@ class Session:
             return self.opened
         if not self.is_ours:
             raise FencedError(
-                f"this Checkpointer belongs to process {self._pid}: it does not work in a forked "
+                f"this Checkpointer belongs to process {self.pid}: it does not work in a forked "
                 "child"
             )
         with self._lock:
@@ -241,23 +237,12 @@ class Session:
 
     def note_progress(self) -> None:
         """A step or a save has ended."""
-        if self._wants_heartbeat and self._heartbeat is None and self.opened is not None:
-            self._wants_heartbeat = False
-            try:
-                attempt = self.opened.attempt_name()
-                self._heartbeat = _heartbeat.join(self.rank, self.world_size, attempt)
-            except OSError as error:
-                logger.warning("--hang-after does not watch rank %d: %s", self.rank, error)
-        if self._heartbeat is not None:
-            self._heartbeat.beat()
+        self._open_rank.beat(self.opened)
 
     def begin_closing(self) -> None:
         """From now on no step is expected, and no SIGTERM ends the process early."""
         self.is_closing = True
-        self._wants_heartbeat = False
-        heartbeat, self._heartbeat = self._heartbeat, None
-        if heartbeat is not None:
-            heartbeat.leave()
+        self._open_rank.stop_beating()
 
     def _open(self) -> Handle:
         agent = self._expected["agent"]
@@ -266,10 +251,11 @@ class Session:
         node = _numa.node_for({}) if self._numa_node is None else self._numa_node
         given = {**self._given, "numa_node": node}
         handle = Handle(self._path, given, self.allow_pickle, self.stager)
-        rank, world = handle.settings["rank"], handle.settings["world_size"]
-        self._dispatcher = EventDispatcher(
-            handle.events(), rank, world, self.callbacks, self.advisor
+        arguments = (handle.events(), self.callbacks, self.advisor, self.rank, self.world_size)
+        self._dispatcher = threading.Thread(
+            None, dispatch, "tierkeep-events", arguments, daemon=True
         )
+        self._dispatcher.start()
         self._open_rank.report(handle.settings, self.storage_options, self.nodes.agent_dir)
         return handle
 
@@ -315,14 +301,13 @@ class Session:
             return judge([report()] if report else [])
         return group.decide(report, judge, _DECIDE_SECONDS)
 
+    def group(self, name: str) -> Group | None:
+        """All ranks, under a `name` that is new in this attempt. None without a process group."""
+        return Group.named(self.rank, self.world_size, f"{self.handle.attempt_name()}/{name}")
+
     @property
     def _on_disk(self) -> str:
         return os.path.join(self._path, _ON_DISK)
-
-    @property
-    def has_slots_on_disk(self) -> bool:
-        """Whether the slots lie in the run's directory, because /dev/shm has no room."""
-        return self.ram_dir == self._on_disk
 
     def _may_be_on_disk(self) -> bool:
         """Whether this rank may choose where its slots are: the script has set no directory and no
@@ -405,12 +390,6 @@ class Session:
         """Sums since the rank was taken."""
         return no_counters() if self.opened is None else self.opened.counters()
 
-    def fence_host(self, timeout_s: float) -> bool:
-        """Waits until no copy reads tensors in host memory. Returns False if
-        `timeout_s` was too short.
-        """
-        return self.opened is None or self.opened.fence_host(timeout_s)
-
     def fence(self, timeout_s: float) -> bool:
         """Waits until no copy of the state is running. Returns False if `timeout_s`
         was too short.
@@ -469,15 +448,14 @@ class Session:
             if not done:
                 self.opened.close(abort_s, True)
             self.closed = True
-            if self._dispatcher is not None:
-                self._dispatcher.join(abort_s)
+            if self._dispatcher is not None and self._dispatcher is not threading.current_thread():
+                self._dispatcher.join(abort_s)  # It reports the remaining events.
             self.nodes.close(left() if left else 0, is_final=done and not failed)
         if done and not failed:
             self._open_rank.withdraw()
-        if done and not failed and self.has_slots_on_disk:
-            # Everything is in checkpoints on disk, so the next start can choose a
-            # place for its slots again.
-            shutil.rmtree(self._on_disk, ignore_errors=True)
+            if self.ram_dir == self._on_disk:
+                # All steps are in checkpoints, so the next start may try memory again.
+                shutil.rmtree(self._on_disk, ignore_errors=True)
         return done
 
 
