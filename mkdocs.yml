@@ -107,6 +107,7 @@ nav:
       - First steps: CONTRIBUTING.md
       - Security policy: SECURITY.md
       - Architecture: ARCHITECTURE.md
+      - Write an integration: docs/contributing/integrations.md
       - Storage format: core/FORMAT.md
       - Testing: docs/contributing/testing.md
       - Simulation: docs/contributing/simulation.md

@@ -1,8 +1,5 @@
-"""The life cycle of a training job, which is the same for every way in.
+"""What scripts and integrations call: `Checkpointer`, and the life cycle of a training job.
 
-`job.py` has the class `Job`, which an adapter calls from its framework's hooks. `decisions.py` has
-its rules as pure functions, and `native.py` the interface to a framework's own checkpoints.
-
-The other files have what several adapters share. `launcher.py` reports to `tierkeep run`, and
-`managers/` serves frameworks that go on writing checkpoints of their own.
+An integration calls `Job` from its framework's hooks, or uses `storage.py` if the framework names a
+path for each save. The other files have what several integrations share.
 """

@@ -1,6 +1,6 @@
 """The part of `tierkeep run` without `--folder` that runs in the command's training processes.
 
-`_tierkeep_launcher/startup` calls the module `_attach` in a framework's folder in place of the
+`_tierkeep_launcher/startup` calls a framework's module in `_attached` in place of the
 trainer's own method. That module reports with empty files in a folder:
 
 | file | meaning |
