@@ -305,7 +305,8 @@ class Job(Finder):
             then: runs when the newest step is stored.
         """
         if error is not None:
-            self._closer.abort()
+            if self._session.is_usable:
+                self._closer.abort()
             return
         received = _stop.first_signal()  # Closing forgets a Ctrl-C.
         self._stop.exit_code = decisions.exit_code(received)
