@@ -60,6 +60,7 @@ BLOCK(unlink, (const char *)a)
 JOB = """
 import ctypes, pathlib, sys, numpy as np, tierkeep
 from polling import until, until_idle
+from tierkeep._job.job import Job
 library, folder, thread, text, busy = sys.argv[1:]
 library = ctypes.CDLL(library)
 state = {"w": np.zeros(4)}
