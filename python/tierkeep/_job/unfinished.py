@@ -9,15 +9,13 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 from collections.abc import Iterable
 from typing import NamedTuple, NoReturn
 
+from tierkeep._base import _status
 from tierkeep._job import decisions
 from tierkeep._run import _stop
 from tierkeep._tierkeep import replace_exit_code
-
-logger = logging.getLogger("tierkeep")
 
 #: The last two are how `torch.save` and safetensors get a model.
 _WRITERS = ("save_model", "push_to_hub", "save_pretrained", "state_dict", "__reduce_ex__")
@@ -91,9 +89,8 @@ def will_train(run: str) -> None:
 
 
 def _exit(code: int, /, *_: object, **__: object) -> NoReturn:
-    logger.warning(
-        "exiting with %d before the script uses the half-trained model. To handle the stop in the "
-        "script, read the callback's `stopped` right after training",
-        code,
+    _status.report(
+        f"exiting with {code} before the script uses the half-trained model. To handle the stop in "
+        "the script, read the callback's `stopped` right after training"
     )
     raise SystemExit(code)
