@@ -13,8 +13,10 @@ import signal
 import sys
 import tempfile
 import threading
+import traceback
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 # Before anything imports torch or numpy, here or in a child: workers and ranks share few cores.
 os.environ["OMP_NUM_THREADS"] = "1"
@@ -34,7 +36,7 @@ from shared_memory import RAM_PARENT, reserved
 from threads import is_preparing_slots
 
 from tierkeep._job.parts import parts_of
-from tierkeep._run import _atexit, _stop
+from tierkeep._run import _atexit, _stop, checks
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
@@ -110,6 +112,18 @@ def signals(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     yield
     for number, handler in before.items():
         signal.signal(number, handler)
+
+
+@pytest.fixture(autouse=True)
+def failed_checks(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
+    """Outside the tests, an exception in a check is only logged. A test that expects one clears
+    this list.
+    """
+    failed: list[str] = []
+    log = SimpleNamespace(debug=lambda *_, **__: failed.append(traceback.format_exc()))
+    monkeypatch.setattr(checks, "logger", log)
+    yield failed
+    assert not failed, failed[0]
 
 
 @pytest.fixture(autouse=True)

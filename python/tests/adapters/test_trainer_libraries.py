@@ -9,7 +9,7 @@ from processes import ended, python
 MODEL = """
     import sys
     import datasets, sentence_transformers as st, torch, transformers, trl
-    from tierkeep.transformers import _overrides
+    from tierkeep._job import overrides
     from tierkeep.transformers import _files
     from tierkeep.transformers import CheckpointCallback
 
@@ -55,7 +55,7 @@ STATELESS = """
             learning_rate=0.01, lr_scheduler_type="constant", save_strategy="no", use_cpu=True,
             report_to="none")
         for name in ("_save", "_save_checkpoint"):
-            modules.update(map(_overrides.module_of, _overrides.of(trainer, name)))
+            modules.update(map(overrides.module_of, overrides.of(trainer, name)))
         train = trainer.train
         trainer.train = lambda path: train(path)  # A script's own `train` could read files.
         keeper = run and CheckpointCallback(run)

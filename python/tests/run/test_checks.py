@@ -10,13 +10,13 @@ import pytest
 import tierkeep
 from tierkeep._run import checks
 from tierkeep._run.checks import schedule
-from tierkeep._run.checks.observer import Observer, Saved
+from tierkeep._run.checks.base import Check, Saved
 
-METHODS = {name for name in vars(Observer) if not name.startswith("_")}
+METHODS = {name for name in vars(Check) if not name.startswith("_")}
 
 
 @pytest.fixture
-def calls(monkeypatch):
+def calls(monkeypatch, failed_checks):
     """Puts a check that fails in every method before the real ones, and lists its calls."""
     seen = []
 
@@ -27,9 +27,11 @@ def calls(monkeypatch):
 
         return method
 
-    broken = type("Broken", (Observer,), {name: failing(name) for name in METHODS})
-    monkeypatch.setattr(checks, "OBSERVERS", (broken, *checks.OBSERVERS))
-    return seen
+    broken = type("Broken", (Check,), {name: failing(name) for name in METHODS})
+    monkeypatch.setattr(checks, "CHECKS", (broken, *checks.CHECKS))
+    yield seen
+    assert len(failed_checks) == len(seen)
+    failed_checks.clear()
 
 
 def test_failing_check_fails_neither_the_run_nor_the_other_checks(run, calls, caplog):

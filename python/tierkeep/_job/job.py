@@ -41,7 +41,7 @@ from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._request import Request
 from tierkeep._run import _rollback, _stop
 from tierkeep._run._restorer import Tuned
-from tierkeep._run.checks.observer import Framework
+from tierkeep._run.checks.base import Framework
 from tierkeep._tierkeep import Found
 
 

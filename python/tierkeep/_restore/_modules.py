@@ -169,7 +169,7 @@ class ModulePlan:
         if not is_dense or str(key).endswith("_extra_state") or _tensors.is_lazy(live):
             return _arguments.planned(context, saved, live, keys)
         shape, now = list(builder.entry(saved, keys)[1]), list(live.shape)
-        # An observer of a quantizer has one element until its first batch.
+        # An check of a quantizer has one element until its first batch.
         is_kept = copies.keeps_misfits and now not in ([], [0], [1])
         if shape != now and self._code.may_change(key) and not is_kept:
             self._open[key] = f"saved with shape {shape}, in the state {now}"

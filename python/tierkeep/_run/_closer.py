@@ -13,7 +13,7 @@ from tierkeep._run._saver import Saver
 from tierkeep._run._saves import failure, most_durable, not_there, with_way_out
 from tierkeep._run._schedule import Schedule
 from tierkeep._run._session import IDLE_SECONDS, Session
-from tierkeep._run.checks.observer import End, Observer
+from tierkeep._run.checks.base import Check, End
 from tierkeep.errors import DeadlineError, FencedError, InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
@@ -59,7 +59,7 @@ class Closer:
             self._session.changes.undo()  # Last, so that no signal cuts the waits short.
 
     def _end_checks(self) -> None:
-        self._restorer.checks.run(Observer.closing)
+        self._restorer.checks.run(Check.closing)
         self._restorer.facts.framework = None  # It refers to the trainer.
 
     def _store_last_save(self, timeout_s: float, left: Callable[[], float]) -> None:
@@ -82,7 +82,7 @@ class Closer:
         """Runs the checks that follow the last save."""
         calls, attempted = self._schedule.step_calls, self._saver.attempted_step
         end = End(self._restorer.newest_step, calls, attempted, is_dropped)
-        self._restorer.checks.run(Observer.ended, end)
+        self._restorer.checks.run(Check.ended, end)
 
     def save_left_step(self) -> None:
         """Before a clean close: saves the state of a loop that the script has left in a step, or

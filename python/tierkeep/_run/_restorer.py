@@ -41,7 +41,7 @@ from tierkeep._run._saves import Saves
 from tierkeep._run._session import FENCE_SECONDS, Session
 from tierkeep._run._sources import Sources, is_newest_of_job
 from tierkeep._run.checks import Checks
-from tierkeep._run.checks.observer import Facts, Observer
+from tierkeep._run.checks.base import Check, Facts
 from tierkeep._state import _tree, _types
 from tierkeep._state._paths import Exclude, Include
 from tierkeep._state._script import Script, Values, split_record
@@ -285,7 +285,7 @@ class Restorer:
         if not request.read_only:
             self.failed_step = found.step
             self._skip_source(found)
-            self.checks.run(Observer.resuming, found, state, request, options)
+            self.checks.run(Check.resuming, found, state, request, options)
 
         def finish(recorded: Values) -> Callable[[str], bool]:
             tuned.load()
@@ -339,7 +339,7 @@ class Restorer:
         if _types.torch_if_imported():
             found = _tree.leaves(state, tensors=False, is_leaf=_types.is_copy)
             self.gradients.watch(live for _, live in found if not _types.is_copy(live))
-        self.checks.run(Observer.training, self.newest_step, state, is_strict=strict)
+        self.checks.run(Check.training, self.newest_step, state, is_strict=strict)
         _abort.watch(self._session)
 
     def to_save(self, state: Any) -> Any:
@@ -359,7 +359,7 @@ class Restorer:
             if request.read_only:
                 logger.warning("%s has no checkpoint: nothing was restored", self._session.run)
             elif not self._was_fresh:
-                self.checks.run(Observer.starting, has_restored=True)
+                self.checks.run(Check.starting, has_restored=True)
         if (source := self.init_from or self.resume_from) and not request.read_only:
             self.sources.begin_with(source)
         return restored
@@ -525,5 +525,5 @@ class Restorer:
         if self._fresh:
             self.script.record_rollbacks(_rollback.inherited(self._session))
         else:
-            self.checks.run(Observer.starting, has_restored=False)
+            self.checks.run(Check.starting, has_restored=False)
         self.has_begun, self._fresh = True, False

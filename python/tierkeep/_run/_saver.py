@@ -15,7 +15,7 @@ from tierkeep._run._schedule import Schedule
 from tierkeep._run._second_save import Change, SecondSaves
 from tierkeep._run._session import FENCE_SECONDS, Session
 from tierkeep._run._skips import Skips
-from tierkeep._run.checks.observer import Observer, Saved
+from tierkeep._run.checks.base import Check, Saved
 from tierkeep._state import _jax
 from tierkeep._state.torch._hooks import add_hook, uncompiled
 from tierkeep._tierkeep import Save
@@ -84,7 +84,7 @@ class Saver:
         self._session.stager.raise_wrong_copy()
         is_repeated = last is not None and last.step == number
         saved = Saved(number, state, metadata[0], is_scheduled, is_repeated)
-        self._restorer.checks.run(Observer.saved, saved)
+        self._restorer.checks.run(Check.saved, saved)
         if self.publisher is not None:
             self.publisher.look_at(state)
         return save

@@ -23,7 +23,7 @@ from tierkeep._run._agreement import Agreement
 from tierkeep._run._left_step import Left
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._session import Session
-from tierkeep._run.checks.observer import Observer
+from tierkeep._run.checks.base import Check
 from tierkeep._state.torch._gradients import Gradients
 from tierkeep.errors import InvalidError
 
@@ -87,7 +87,7 @@ class Schedule:
         before, number = self._restorer.newest_step, self.note_step(step)
         self.step_calls += 1
         if number < before or self._kept.missed is not None:
-            self._restorer.checks.run(Observer.stepped, number, before)
+            self._restorer.checks.run(Check.stepped, number, before)
             self._kept.missed = None
         is_evaluation = self._kept.is_evaluation(number, metrics)
         is_urgent = has_tags or (is_evaluation and self.step_calls > 1)
@@ -226,7 +226,7 @@ class Schedule:
         """Called in place of a save, for a step that is not due."""
         if not self._has_skipped:
             self._has_skipped = True
-            self._restorer.checks.run(Observer.skipped, self._restorer.newest_step, state)
+            self._restorer.checks.run(Check.skipped, self._restorer.newest_step, state)
 
     def begin_save(self) -> bool:
         """Returns whether the schedule has asked for this save."""

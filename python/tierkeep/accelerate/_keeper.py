@@ -31,7 +31,7 @@ from tierkeep._job.loaders import followed, of_accelerate
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._run import _rollback
-from tierkeep._run.checks.observer import Framework
+from tierkeep._run.checks.base import Framework
 from tierkeep._state._rng import Rng
 from tierkeep._tierkeep import Save
 from tierkeep.accelerate import _common

@@ -12,7 +12,7 @@ from typing import Any
 
 from tierkeep._job import overrides
 from tierkeep._job.patches import replaced
-from tierkeep._run.checks.observer import Framework
+from tierkeep._run.checks.base import Framework
 from tierkeep._state import _markers
 from tierkeep._state._paths import Keys
 from tierkeep._state.torch import _ddp

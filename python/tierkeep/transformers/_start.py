@@ -37,7 +37,7 @@ from tierkeep._job.native import of_first_rank
 from tierkeep._job.patches import end_with, wrapped
 from tierkeep._job.unfinished import Stop
 from tierkeep._run import _rollback
-from tierkeep._run.checks.observer import Framework
+from tierkeep._run.checks.base import Framework
 from tierkeep._state._trainer_log import rows_of
 from tierkeep._tierkeep import Found
 from tierkeep.accelerate import _common

@@ -1,4 +1,4 @@
-"""The checks that warn about a run. To add one, write an `Observer` and list it here.
+"""The checks that warn about a run. To add one, write a `Check` and list it here.
 
 # Invariants
 
@@ -13,10 +13,10 @@ import logging
 from collections.abc import Callable
 from typing import Concatenate, ParamSpec
 
+from tierkeep._run.checks.base import Check, Facts
 from tierkeep._run.checks.best import BestMetric
 from tierkeep._run.checks.left_out import LeftOut
 from tierkeep._run.checks.missing import MissingState
-from tierkeep._run.checks.observer import Facts, Observer
 from tierkeep._run.checks.other_tools import OtherTools
 from tierkeep._run.checks.ranks import RankCheck
 from tierkeep._run.checks.schedule import DefaultCost, Steps
@@ -25,22 +25,22 @@ logger = logging.getLogger("tierkeep")
 
 P = ParamSpec("P")
 
-OBSERVERS = (OtherTools, LeftOut, Steps, BestMetric, DefaultCost, MissingState, RankCheck)
+CHECKS = (OtherTools, LeftOut, Steps, BestMetric, DefaultCost, MissingState, RankCheck)
 
 
 class Checks:
-    """The observers of one Checkpointer."""
+    """The checks of one Checkpointer."""
 
     def __init__(self, facts: Facts) -> None:
-        self._observers = [observer(facts) for observer in OBSERVERS]
-        self.run(Observer.opened)
+        self._checks = [check(facts) for check in CHECKS]
+        self.run(Check.opened)
 
     def run(
-        self, method: Callable[Concatenate[Observer, P], None], *args: P.args, **kwargs: P.kwargs
+        self, method: Callable[Concatenate[Check, P], None], *args: P.args, **kwargs: P.kwargs
     ) -> None:
-        """Calls each check's version of this method of `Observer`."""
-        for observer in self._observers:
+        """Calls each check's version of this method of `Check`."""
+        for check in self._checks:
             try:
-                getattr(observer, method.__name__)(*args, **kwargs)
+                getattr(check, method.__name__)(*args, **kwargs)
             except Exception:
-                logger.debug("the check %s failed", type(observer).__name__, exc_info=True)
+                logger.debug("the check %s failed", type(check).__name__, exc_info=True)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import logging
 
-from tierkeep._run.checks.observer import End, Observer, Saved
+from tierkeep._run.checks.base import Check, End, Saved
 
 logger = logging.getLogger("tierkeep")
 
 
-class BestMetric(Observer):
+class BestMetric(Check):
     """Follows the saves that have the metric."""
 
     _first_ranked: int | None = None

@@ -15,7 +15,7 @@ import logging
 from collections.abc import Iterator
 from typing import Any
 
-from tierkeep._run.checks.observer import Facts, Observer, Saved
+from tierkeep._run.checks.base import Check, Facts, Saved
 from tierkeep._state import _encoded, _jax, _nnx, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._types import is_copy
@@ -48,7 +48,7 @@ def _warn_of_static(keys: Keys, why: str) -> None:
     )
 
 
-class LeftOut(Observer):
+class LeftOut(Check):
     """What the saves of one Checkpointer leave out."""
 
     def __init__(self, facts: Facts) -> None:

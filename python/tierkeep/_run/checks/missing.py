@@ -21,7 +21,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from tierkeep._base.settings._versions import module_if_has
-from tierkeep._run.checks.observer import Facts, Observer, Saved
+from tierkeep._run.checks.base import Check, Facts, Saved
 from tierkeep._state import _encoded, _tree, _types, _variables
 from tierkeep._state._rng import Rng
 from tierkeep._state._variables import attributes, kind_of
@@ -51,7 +51,7 @@ _VALUES_MAX = 2000
 _checks: weakref.WeakSet[MissingState] = weakref.WeakSet()
 
 
-class MissingState(Observer):
+class MissingState(Check):
     """Only the first rank warns. The others note the state, for the checks of other Checkpointers
     in their process.
     """

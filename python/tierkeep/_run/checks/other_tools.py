@@ -8,14 +8,14 @@ from typing import Any
 
 from tierkeep._restore._plan import RestoreOptions
 from tierkeep._restore._request import Request
-from tierkeep._run.checks.observer import Observer
+from tierkeep._run.checks.base import Check
 from tierkeep._tierkeep import Found
 from tierkeep._weights import _formats
 
 logger = logging.getLogger("tierkeep")
 
 
-class OtherTools(Observer):
+class OtherTools(Check):
     """Only rank 0 looks at the folder."""
 
     def starting(self, *, has_restored: bool) -> None:

@@ -35,8 +35,8 @@ from tierkeep._cluster.ranks.group import listed
 from tierkeep._cluster.ranks.store import until
 from tierkeep._restore._plan import RestoreOptions
 from tierkeep._restore._request import Request
+from tierkeep._run.checks.base import Check, Facts, Saved
 from tierkeep._run.checks.fingerprint import Fingerprint
-from tierkeep._run.checks.observer import Facts, Observer, Saved
 from tierkeep._state._paths import Exclude, Keys, place
 from tierkeep._state._rng import positions
 from tierkeep._tierkeep import Found
@@ -54,7 +54,7 @@ _ADVICE = (
 )
 
 
-class RankCheck(Observer):
+class RankCheck(Check):
     """One rank's part in the comparison."""
 
     def __init__(self, facts: Facts) -> None:

@@ -6,7 +6,7 @@ import logging
 import time
 
 from tierkeep._base import _advice, _status
-from tierkeep._run.checks.observer import End, Observer, Saved
+from tierkeep._run.checks.base import Check, End, Saved
 
 logger = logging.getLogger("tierkeep")
 
@@ -19,7 +19,7 @@ _FIRST_SAVES = 3
 _SAVES_A_LOOK = 10
 
 
-class Steps(Observer):
+class Steps(Check):
     """Follows the numbers of the steps."""
 
     _went_back = False
@@ -63,7 +63,7 @@ class Steps(Observer):
         )
 
 
-class DefaultCost(Observer):
+class DefaultCost(Check):
     """Reports once if a job loses much time to the default schedule, which saves every step."""
 
     _saves = 0

@@ -1,4 +1,4 @@
-"""`Observer`: the interface of a check, and the facts that it gets."""
+"""`Check`: the interface of a check, and the facts that it gets."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ class End(NamedTuple):
     is_dropped: bool
 
 
-class Observer:
+class Check:
     """A check. It overrides the methods that it needs, and may only log."""
 
     def __init__(self, facts: Facts) -> None:
