@@ -36,7 +36,7 @@ pub mod util;
 
 pub use crate::session::last_copies::store_last_step;
 pub use crate::{
-    catalog::resume::{Fallback, Named, Request, Target},
+    catalog::resume::{Fallback, Named, Request, Rollback, Target},
     checkpointer::{Checkpointer, SaveRequest},
     config::Config,
     error::{Error, ErrorKind, Hint, Result},

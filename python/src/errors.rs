@@ -4,8 +4,10 @@
 //! Each exception class inherits from a built-in class and from one of ours, which pyo3 cannot define. So
 //! the classes are defined in `tierkeep/errors.py`, and this module finds them by name.
 
+use std::collections::BTreeSet;
+
 use pyo3::{prelude::*, types::PyModule};
-use tierkeep::{Error, ErrorKind, error::advice};
+use tierkeep::{Error, ErrorKind, Rollback, error::advice};
 
 /// Converts a result of the core for Python.
 pub(crate) trait Raise<T> {
@@ -53,10 +55,30 @@ pub(crate) fn exception(py: Python<'_>, error: &Error) -> PyErr {
     make().map_or_else(|failure| failure, PyErr::from_value)
 }
 
-/// How the user of `call` passes `request` as `rollback_to`.
+/// How the user of `call` passes `request` as `rollback_to`, with a new label if it is among the `used` ones.
 #[pyfunction]
-pub(crate) fn spell_go_back(request: &str, call: Option<&str>) -> String {
-    advice::go_back(request, call)
+#[pyo3(signature = (request, call, used = BTreeSet::new()))]
+pub(crate) fn spell_go_back(request: &str, call: Option<&str>, used: BTreeSet<String>) -> String {
+    match request.parse::<Rollback>() {
+        Ok(it) if it.is_in(&used) => advice::go_back(&format!("'{}'", it.again(&used)), call),
+        _ => advice::go_back(request, call),
+    }
+}
+
+pub(crate) fn rollback(py: Python<'_>, text: &str) -> PyResult<Rollback> {
+    text.parse().map_err(|why| invalid(py, format!("rollback_to = {text:?}: {why}")))
+}
+
+/// Checks a value of `rollback_to`, and returns its step.
+#[pyfunction]
+pub(crate) fn rollback_step(py: Python<'_>, request: &str) -> PyResult<u64> {
+    Ok(rollback(py, request)?.step)
+}
+
+/// The message for a `request` that is no longer pending.
+#[pyfunction]
+pub(crate) fn repeat_notice(py: Python<'_>, request: &str, remedy: &str) -> PyResult<String> {
+    Ok(rollback(py, request)?.repeat_notice(remedy))
 }
 
 /// An exception for arguments that cannot work.

@@ -8,7 +8,7 @@
 //! - The save holds references to the tensors until it has copied them.
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     mem::ManuallyDrop,
     path::PathBuf,
     sync::{
@@ -226,8 +226,9 @@ impl Handle {
 
     /// Decides which checkpoint this attempt starts from, and records the decision. Returns the shard to
     /// restore, or `None`. `how` is `"newest"`, `"rollback"`, `"fresh"` (start at step 0), `"new"` (the same,
-    /// but only if the run has no checkpoint), or `"replace"` (save `step` again).
-    #[pyo3(signature = (how, step = None, attempt = None, accept_older = None))]
+    /// but only if the run has no checkpoint), or `"replace"` (save `step` again). With "newest",
+    /// `once` is a value of `rollback_to`, and whether only the trainer has its step.
+    #[pyo3(signature = (how, step = None, attempt = None, accept_older = None, once = None))]
     fn begin(
         &self,
         py: Python<'_>,
@@ -235,10 +236,11 @@ impl Handle {
         step: Option<u64>,
         attempt: Option<u32>,
         accept_older: Option<bool>,
+        once: Option<(String, bool)>,
     ) -> PyResult<Option<Found>> {
         self.check_pid(py)?;
         let named = Named { step, attempt };
-        let target = match how {
+        let mut target = match how {
             "newest" if named == Named::default() => Target::Newest,
             "newest" => Target::Step(named),
             "rollback" => Target::Rollback(named),
@@ -247,6 +249,11 @@ impl Handle {
             "replace" => Target::Replace(step.unwrap_or(0)),
             other => return Err(invalid(py, format!("how = {other:?}"))),
         };
+        if let Some((text, is_native)) = once {
+            let mut rollback = crate::errors::rollback(py, &text)?;
+            rollback.is_native = is_native;
+            target = Target::Once(rollback);
+        }
         let core = self.core();
         let found = wait::apart(py, move || core.begin(&target.with(Fallback::of(accept_older)?)))?;
         Ok(found.map(Found::new))
@@ -548,6 +555,12 @@ impl Handle {
         let core = self.core();
         let left = py.detach(move || core.abandoned_non_finite());
         left.map(|left| (left.step, left.attempt.number))
+    }
+
+    /// The values of `rollback_to` that the run had carried out when this attempt began.
+    fn rollbacks(&self, py: Python<'_>) -> BTreeSet<String> {
+        let core = self.core();
+        py.detach(move || core.rollbacks())
     }
 
     /// Records for the report how long ago this process was started.

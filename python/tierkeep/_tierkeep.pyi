@@ -60,8 +60,10 @@ __all__ = [
     "reader_for",
     "remove_rehearsal",
     "remove_run",
+    "repeat_notice",
     "replace_exit_code",
     "report_sigterm",
+    "rollback_step",
     "settings_for",
     "size_in_bytes",
     "size_in_words",
@@ -369,6 +371,7 @@ class Handle:
         step: int | None = None,
         attempt: int | None = None,
         accept_older: bool | None = None,
+        once: tuple[str, bool] | None = None,
     ) -> Found | None:
         """Decides where this attempt begins and records it; the shard to restore."""
 
@@ -431,6 +434,7 @@ class Handle:
     def note_step(self, step: int) -> None: ...
     def note_abort(self, is_aborted: bool) -> None: ...
     def abandoned_non_finite(self) -> tuple[int, int] | None: ...
+    def rollbacks(self) -> set[str]: ...
     def note_process_age(self, seconds: float) -> None: ...
     def will_save(self) -> None: ...
     def promote(self, step: int) -> None: ...
@@ -598,7 +602,9 @@ def split_path(path: str) -> list[Any]:
     of its typed JSON.
     """
 
-def spell_go_back(request: str, call: str | None) -> str:
+def rollback_step(request: str) -> int: ...
+def repeat_notice(request: str, remedy: str) -> str: ...
+def spell_go_back(request: str, call: str | None, used: set[str] = ...) -> str:
     """How the user of `call`, which is a `WayIn`'s value, passes `request` as `rollback_to`."""
 
 def flush_log() -> None:

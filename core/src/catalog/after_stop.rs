@@ -45,25 +45,25 @@ pub(crate) fn read_stopped_at(
     key: &CheckpointKey,
     rank: Rank,
 ) -> Result<Option<u64>> {
-    Ok(read_meta(tiers, key, rank)?.and_then(|meta| stopped_at(key, &meta)))
+    Ok(read_manifest(tiers, key, rank)?.and_then(|(meta, _)| stopped_at(key, &meta)))
 }
 
-/// The metrics and tags in the nearest readable manifest of `rank`.
+/// The nearest readable manifest of `rank`: its metrics and tags, and its bytes.
 ///
 /// # Errors
 /// There is none, and a tier did not answer.
-pub(crate) fn read_meta(
+pub(crate) fn read_manifest(
     tiers: &[&dyn Tier],
     key: &CheckpointKey,
     rank: Rank,
-) -> Result<Option<Meta>> {
+) -> Result<Option<(Meta, Vec<u8>)>> {
     let mut result = Ok(None);
     for tier in tiers {
         match find_record(*tier, &key.manifest(rank)) {
             Ok(Some(bytes)) => {
                 let head = Head::of(&bytes);
                 if head != Head::default() {
-                    return Ok(Some(head.meta));
+                    return Ok(Some((head.meta, bytes)));
                 }
             }
             Err(e) if e.kind() == ErrorKind::Unavailable => result = Err(e),

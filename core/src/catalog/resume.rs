@@ -17,21 +17,26 @@ mod identity;
 mod non_finite;
 mod refusal;
 mod request;
+mod rollback;
 mod rules;
 mod sources;
 mod storage;
 #[cfg(test)]
 mod tests;
 
-pub use self::request::{Fallback, Named, Request, Target};
 use self::rules::{Stop, decide};
 pub(crate) use self::{
     facts::{BY_RM, Checked, Facts, OTHER_STORAGE},
     histories::Conflict,
     refusal::Refusal,
     request::Waited,
+    rollback::carried_out,
     rules::{Plan, Verdict},
     sources::{NodeLiveness, OtherNodes, ReadRun, Sources, Starter},
+};
+pub use self::{
+    request::{Fallback, Named, Request, Target},
+    rollback::Rollback,
 };
 use crate::{
     catalog::attempt::Attempts,

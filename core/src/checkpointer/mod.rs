@@ -29,7 +29,7 @@ mod stored;
 
 use std::{
     any::Any,
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     ffi::OsStr,
     path::PathBuf,
     sync::{
@@ -476,6 +476,11 @@ impl Checkpointer {
     /// from. A framework's own steps after that checkpoint are then abandoned too. Ask on the leader.
     pub fn abandoned_non_finite(&self) -> Option<Parent> {
         self.attempt().filter(|record| record.parent.is_some())?.start?.non_finite
+    }
+
+    /// The values of `rollback_to` that the run had carried out when this attempt began.
+    pub fn rollbacks(&self) -> BTreeSet<String> {
+        self.attempt().and_then(|record| record.start?.rollbacks).unwrap_or_default()
     }
 
     /// The run's last tier through the agent, which accepts writes of this rank's names below `_files/`.

@@ -184,11 +184,7 @@ fn plain_path(text: &str) -> Result<String, Infallible> {
 
 /// Checks `STEP` or `STEP:LABEL`, before the command spends minutes on loading its model.
 fn rollback(text: &str) -> Result<String, &'static str> {
-    let step = text.split_once(':').map_or(text, |(step, _)| step);
-    if step.parse::<u64>().is_err() || step.starts_with('+') || text.ends_with(':') {
-        return Err("must be a step, or a step and a label, as in 500:again");
-    }
-    Ok(text.into())
+    text.parse::<tierkeep::Rollback>().map(|_| text.into())
 }
 
 fn type_name(text: &str) -> Result<String, &'static str> {

@@ -2,7 +2,10 @@
 
 use std::{io::Write, path::Path};
 
-use tierkeep::restore::{fill::ShardRestore, shard::ShardReader};
+use tierkeep::{
+    Target,
+    restore::{fill::ShardRestore, shard::ShardReader},
+};
 
 use super::{
     finished::missing_rank_files,
@@ -58,7 +61,7 @@ pub(crate) fn put(cli: &Cli, args: &Put, out: &mut dyn Write) -> Result<i32> {
         if let Some(why) = missing_rank_files(&Vec::from_iter(parts.iter().flatten())) {
             return Err(failure(why));
         }
-        if let Some(found) = rank.resume()? {
+        if let Some(found) = rank.resume(Target::Newest)? {
             let newest = found.step().0;
             drop(ShardRestore::of(found)); // Copies wait until the restore has ended.
             if newest >= step {

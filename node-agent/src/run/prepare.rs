@@ -17,7 +17,7 @@ use std::{
 
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use tierkeep::{
-    ErrorKind,
+    ErrorKind, Target,
     ids::Rank,
     restore::shard::ShardReader,
     util::{
@@ -125,7 +125,7 @@ impl Watcher<'_> {
                 }
                 Err(e) => return Err(e),
             }
-            found = self.rank.resume()?;
+            found = self.rank.resume(Target::Newest)?;
         }
         let begin = || CurrentPeriod::begin(&self.folder.path);
         self.period =

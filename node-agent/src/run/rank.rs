@@ -9,7 +9,7 @@ use std::{
 };
 
 use tierkeep::{
-    Checkpointer, Config, Fallback, Hint, Level, Named, Save, Target,
+    Checkpointer, Config, Fallback, Hint, Level, Rollback, Save, Target,
     config::bucket::Bucket,
     config::job::agent_dir,
     restore::{fill::ShardRestore, shard::ShardReader},
@@ -46,8 +46,6 @@ use crate::{
 pub(super) const CLOSE: Duration = Duration::from_secs(1800);
 /// The same if nodes are lost, without which those copies may never end.
 const CLOSE_ALONE: Duration = Duration::from_secs(10);
-/// Followed by a value of `--rollback-to`.
-const ROLLBACK_TAG: &str = "rollback-to=";
 /// Settings of a `Checkpointer` in the training process, after `TIERKEEP_`.
 const IGNORED: &str = "EVERY EVERY_MINUTES DISK_BYTES_PER_DAY_MAX OBJECT_BYTES_PER_DAY_MAX CAPTURE \
     BUSY MAX_FAILURES CHECK_STATE ALLOW_PICKLE REPLICATED";
@@ -176,7 +174,6 @@ impl Rank {
                     Some(event) if ["deleted", "not_freed"].contains(&&*event.kind) => {
                         info(event.text)
                     }
-                    Some(event) if event.kind == "fresh" => {} // The rollback logs its own line.
                     Some(event) if event.severity == Severity::Error => error(event.text),
                     Some(event) if event.severity == Severity::Warning => warn(event.message(None)),
                     _ => {}
@@ -228,19 +225,11 @@ impl Rank {
         self.handle.note_failure();
     }
 
-    /// Begins an attempt. Returns this node's shard of the newest checkpoint.
-    pub(super) fn resume(&mut self) -> Result<Option<ShardReader>> {
-        let found = self.begin(Target::Newest, self.fallback)?;
-        let tags = found.iter().flat_map(|shard| &shard.manifest().meta.tags);
-        self.rollbacks
-            .extend(tags.filter_map(|tag| tag.strip_prefix(ROLLBACK_TAG)).map(Into::into));
+    /// Begins an attempt. Returns this node's shard of the checkpoint that it resumes from.
+    pub(super) fn resume(&mut self, target: Target) -> Result<Option<ShardReader>> {
+        let found = self.begin(target, self.fallback)?;
+        self.rollbacks.extend(self.handle.rollbacks());
         Ok(found)
-    }
-
-    /// The same for `step`, and abandons the later ones. 0 abandons all.
-    pub(super) fn go_back(&mut self, step: u64) -> Result<Option<ShardReader>> {
-        let target = if step == 0 { Target::Fresh } else { Target::Rollback(Named::step(step)) };
-        self.begin(target, self.fallback)
     }
 
     fn begin(&mut self, target: Target, fallback: Fallback) -> Result<Option<ShardReader>> {
@@ -319,7 +308,7 @@ impl Rank {
         share.entries.retain(|name, entry| borrowed.get(name) != Some(entry));
         let mut request = shard::request(step, folder, share, after_read);
         request.meta.metrics.extend(self.metric(&folder.join(&index.name)));
-        request.meta.tags.extend(self.rollbacks.iter().map(|it| format!("{ROLLBACK_TAG}{it}")));
+        request.meta.tags.extend(self.rollbacks.iter().map(|it| format!("{}{it}", Rollback::TAG)));
         // SAFETY: the request owns the memory that it points to.
         let save = unsafe { self.handle.save(request) };
         let save = save.and_then(|it| it.poll(Level::Staged, true, Duration::ZERO).map(|_| it));

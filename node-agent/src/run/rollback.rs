@@ -1,10 +1,9 @@
-//! `--rollback-to`: a request to go back that takes effect once, however often the job restarts.
+//! What `--rollback-to` does to a folder. The core decides what it does to the run (`Rollback`).
 //!
 //! # Invariants
 //!
-//! - Each checkpoint lists the requests that the run has carried out. While the run has no step that a
-//!   request would abandon, the folder's list counts too. Without any checkpoint, so does the snapshot's.
-//! - Repeating a pending request loses no checkpoint: the run has none from after the rollback.
+//! - A job may save no checkpoint that lists its request. So while the run has no step that a request would
+//!   abandon, the folder's list counts too. Without any checkpoint, so does the snapshot's.
 //! - No folder changes before the requested step has been found.
 //! - A folder that has missed a rollback has its later steps and models moved aside, also without the flag.
 //! - All nodes call these functions together.
@@ -12,7 +11,7 @@
 use std::{collections::BTreeSet, fs, path::Path};
 
 use tierkeep::{
-    ErrorKind,
+    ErrorKind, Rollback, Target,
     restore::{fill::ShardRestore, shard::ShardReader},
     util::files::write_note,
 };
@@ -30,10 +29,6 @@ use crate::exit::{Failure, NOT_FOUND};
 
 /// This file in the folder has the id of a run, and the requests of that run that the folder has followed.
 const NOTE: &str = "rollbacks";
-
-fn step_of(request: &str) -> Option<u64> {
-    request.split(':').next()?.parse().ok()
-}
 
 fn noted(folder: &Path, run: &str) -> BTreeSet<String> {
     let bytes = fs::read(folder.join(OWN).join(NOTE)).unwrap_or_default();
@@ -53,27 +48,24 @@ fn no_such_step(step: u64) -> Failure {
 impl Watcher<'_> {
     /// Begins an attempt. Returns this node's shard of the checkpoint to resume from.
     pub(super) fn resume_or_go_back(&mut self) -> Result<Option<ShardReader>> {
-        let newest = self.rank.resume()?;
+        let newest = self.rank.resume(Target::Newest)?;
         let reached = newest.as_ref().map(|shard| shard.step().0);
-        let mut pending = None;
-        if let Some(request) = &self.args.rollback_to
-            && let Some(step) = step_of(request)
-        {
-            self.add_unsaved_requests(step, reached)?;
-            if self.rank.rollbacks.contains(request) {
-                self.log_repeat(step);
-            } else {
-                pending = Some((request, step));
-            }
-        }
-        self.add_other_requests()?;
+        let text = self.args.rollback_to.as_deref().unwrap_or_default();
+        let request = text.parse::<Rollback>().ok();
+        self.add_unsaved_requests(request, reached)?;
         if !self.rank.rollbacks.is_empty() {
             self.rank.group.all_succeed(self.catch_up(reached.is_some()))?;
         }
-        match pending {
-            Some((request, step)) => self.go_back(request, step, newest),
-            None => Ok(newest),
+        let Some(request) = request else { return Ok(newest) };
+        if !request.is_in(&self.rank.rollbacks) {
+            self.rank.rollbacks.insert(text.into());
+            return self.go_back(request, newest);
         }
+        if self.rank.group.rank == 0 {
+            let again = request.again(&self.rank.rollbacks);
+            info(request.repeat_notice(&format!("`--rollback-to {again}`")));
+        }
+        Ok(newest)
     }
 
     /// Only on the first node of a folder.
@@ -87,56 +79,30 @@ impl Watcher<'_> {
         Ok(write_note(&self.folder.path.join(OWN).join(NOTE), &bytes)?)
     }
 
-    /// Adds the requests for `step` that were carried out, and after which no checkpoint was saved.
-    fn add_unsaved_requests(&mut self, step: u64, reached: Option<u64>) -> Result<()> {
-        if reached.is_some_and(|reached| reached > step || step == 0) {
-            return Ok(());
-        }
+    /// Adds the requests that were carried out, and after which no checkpoint was saved. If the run has a
+    /// step that this start's `own` request would abandon, that one stays pending.
+    fn add_unsaved_requests(&mut self, own: Option<Rollback>, reached: Option<u64>) -> Result<()> {
         let group = &self.rank.group;
         let mut listed = noted(&self.folder.path, &self.rank.run_id());
-        let reads = reached.is_none() && group.rank == 0;
+        let has_later = |own: &Rollback| reached.is_some_and(|it| it > own.step || own.step == 0);
+        let is_noted = own.is_some_and(|own| own.is_in(&listed) && !has_later(&own));
+        let decides = own.is_some() && reached.is_none();
+        let reads = group.rank == 0 && (decides || !self.is_up_to_date());
         let stored = reads.then(|| self.rank.store.rollbacks()).transpose();
-        if let Some(stored) = group.all_succeed(stored)? {
-            listed.extend(stored);
-        }
-        listed.retain(|request| step_of(request) == Some(step));
+        // Unless the snapshot decides, the restore of the other files reports a failure.
+        let stored = if decides { group.all_succeed(stored)? } else { stored.unwrap_or_default() };
+        listed.extend(stored.unwrap_or_default());
+        listed.retain(|it| decides || is_noted || it.parse().ok() != own);
         self.rank.rollbacks.extend(group.gather(listed)?.swap_remove(0));
         Ok(())
-    }
-
-    /// Adds the requests that this start does not repeat. No checkpoint may have followed them.
-    fn add_other_requests(&mut self) -> Result<()> {
-        let mut listed = noted(&self.folder.path, &self.rank.run_id());
-        if self.rank.group.rank == 0 && !self.is_up_to_date() {
-            // The restore of the other files reports a failure.
-            listed.extend(self.rank.store.rollbacks().unwrap_or_default());
-        }
-        listed.retain(|request| Some(request) != self.args.rollback_to.as_ref());
-        self.rank.rollbacks.extend(self.rank.group.gather(listed)?.swap_remove(0));
-        Ok(())
-    }
-
-    /// A restart looks the same as a request to go back a second time. The run may never have gone back,
-    /// because a request for a step that it had not reached is listed too.
-    fn log_repeat(&self, step: u64) {
-        let mut label = 2;
-        while self.rank.rollbacks.contains(&format!("{step}:{label}")) {
-            label += 1;
-        }
-        if self.rank.group.rank == 0 {
-            info(format_args!(
-                "an earlier start has already had this request for step {step}, and it counts only once, so \
-                 the run resumes from its newest step. To go back now, use `--rollback-to {step}:{label}`"
-            ));
-        }
     }
 
     /// Follows the rollbacks that the job has carried out on other machines.
     fn catch_up(&self, has_checkpoint: bool) -> Result<()> {
         let followed = noted(&self.folder.path, &self.rank.run_id());
-        let missed = self.rank.rollbacks.difference(&followed).filter_map(|it| step_of(it)).min();
-        match missed {
-            Some(step) if self.is_same_run() && self.rank.owns_folder() => {
+        let missed = self.rank.rollbacks.difference(&followed).filter_map(|it| it.parse().ok());
+        match missed.min() {
+            Some(Rollback { step, .. }) if self.is_same_run() && self.rank.owns_folder() => {
                 self.move_steps_after(step, &self.own_steps(i64::MAX)?, has_checkpoint)?;
                 Rewind::of(&self.rank.store)?.drop_missed(&self.folder, &self.rank.directories())
             }
@@ -146,10 +112,10 @@ impl Watcher<'_> {
 
     fn go_back(
         &mut self,
-        request: &str,
-        step: u64,
+        request: Rollback,
         newest: Option<ShardReader>,
     ) -> Result<Option<ShardReader>> {
+        let step = request.step;
         let group = self.rank.group.clone();
         let store = self.rank.store.clone();
         store.resume_from(newest.as_ref().map(|shard| &shard.key), self.rank.attempt());
@@ -159,8 +125,7 @@ impl Watcher<'_> {
         let numbers = Vec::from_iter(steps.iter().filter_map(|it| it.number).chain(copied));
         let numbers = group.gather(numbers)?.concat();
 
-        self.rank.rollbacks.insert(request.into());
-        let (found, is_adopted) = self.begin_at(step, newest, files.since_ns())?;
+        let (found, is_adopted) = self.begin_at(request, newest, files.since_ns())?;
         let reached = found.as_ref().map(|shard| shard.step().0);
         let has_step = step == 0 || reached.map_or(numbers.contains(&step), |it| it == step);
         if !has_step && reached.is_none() && numbers.iter().any(|number| *number > step) {
@@ -201,25 +166,23 @@ impl Watcher<'_> {
     /// Abandons the checkpoints after `step`. Also returns whether that step was taken from the folder.
     fn begin_at(
         &mut self,
-        step: u64,
+        request: Rollback,
         newest: Option<ShardReader>,
         since_ns: i64,
     ) -> Result<(Option<ShardReader>, bool)> {
+        let step = request.step;
         let reached = newest.as_ref().map(|shard| shard.step().0);
         if reached == (step > 0).then_some(step) {
             return Ok((newest, false));
         }
         drop(newest.map(ShardRestore::of)); // Copies wait until the restore has ended.
-        if let Some(reached) = reached.filter(|reached| *reached >= step) {
-            let found = self.rank.go_back(step);
+        if reached >= Some(step) {
+            let found = self.rank.resume(Target::Once(request));
             let is_missing = match &found {
                 Err(Failure::Core { error, .. }) => error.kind() == ErrorKind::NotFound,
                 _ => false,
             };
             if !self.rank.group.gather(is_missing)?[0] {
-                if found.is_ok() && self.rank.group.rank == 0 {
-                    info(format_args!("the run goes back from step {reached} to step {step}"));
-                }
                 return Ok((found?, false));
             }
         }
@@ -235,7 +198,7 @@ impl Watcher<'_> {
         if !is_adopted && reached > Some(step) {
             return Err(no_such_step(step));
         }
-        Ok((self.rank.resume()?, is_adopted))
+        Ok((self.rank.resume(Target::Newest)?, is_adopted))
     }
 
     /// Nested steps from before this time belong to other experiments.

@@ -272,6 +272,18 @@ def test_stored_rollback_is_not_repeated(tmp_path: Path) -> None:
         assert_resumes(ckpt, 0, 2, rollback_to=1)
 
 
+def test_stored_rollback_counts_after_its_checkpoint_is_gone(tmp_path: Path) -> None:
+    run = unpack("rolled_back", tmp_path)
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore(state(0, 0), step=1, rollback=True)
+    shutil.rmtree(run / f"{2:020}")
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore(state(0, 0))
+        ckpt.save(4, state(0, 4))
+    with tierkeep.Checkpointer(run) as ckpt:
+        assert_resumes(ckpt, 0, 4, rollback_to=1)
+
+
 def test_stored_compressed_payload_is_readable(tmp_path: Path) -> None:
     unpack("compressed", tmp_path)
     (payload,) = tmp_path.glob("bucket/run/0*/*/*.packed")

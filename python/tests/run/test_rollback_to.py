@@ -57,6 +57,12 @@ def test_bucket_alone_knows_the_request(tmp_path: Path, run: Path) -> None:
     assert starts == [0, 2, 2, 4]
 
 
+def test_checkpoint_alone_knows_the_request(tmp_path: Path, run: Path) -> None:
+    assert job(run, 2, 0)[0] == 0
+    shutil.copytree(run / f"{2:020}", tmp_path / "copy" / f"{2:020}")
+    assert job(tmp_path / "copy", 3, 0)[0] == 2
+
+
 def test_step_that_is_not_reached_never_causes_a_later_rollback(run: Path, caplog, capsys) -> None:
     job(run, 2)
     assert [job(run, 6, 4)[0] for _ in range(2)] == [2, 6]

@@ -14,9 +14,8 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import itertools
 import threading
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator, Set
 from contextvars import ContextVar
 
 from tierkeep._base._notes import add_note
@@ -48,21 +47,13 @@ class Advisor:
         self.way_in = WayIn.RESTORE
         #: The requests to go back that the run has carried out. They would have no effect again.
         self.used: set[str] = set()
-        #: The kinds and steps of the core's warnings that a rollback has made untrue.
-        self.outdated: set[tuple[str, int]] = set()
-        #: Held while a start chooses its step, and so fills these two sets.
+        #: Held while a start chooses its step, and so fills that set.
         self.choosing = threading.RLock()
-
-    def is_outdated(self, kind: str, step: int | None) -> bool:
-        """For an event. The core warns about the newest step before a rollback leaves it."""
-        if kind not in ("non_finite", "fresh"):
-            return False
-        with self.choosing:
-            return (kind, step) in self.outdated
 
     def go_back(self, step: int) -> str:
         """How to go back to `step`, for an event."""
-        return spell_go_back(_request(step, set(self.used)), self.way_in.value)
+        with self.choosing:
+            return spell_go_back(str(step), self.way_in.value, set(self.used))
 
     @contextlib.contextmanager
     def applied(self) -> Iterator[None]:
@@ -110,22 +101,11 @@ def offer_exclusion(sentence: str, *paths: str | None, otherwise: str = "") -> s
     return offer(sentence.replace("{}", "{}" + _FOR_ONE_START), arguments, otherwise=otherwise)
 
 
-def go_back(request: int | str) -> str:
-    """How to pass `request`, as it is written in Python, as `rollback_to`."""
-    return spell_go_back(str(request), current_call())
+def go_back(request: int | str, used: Set[str] = frozenset()) -> str:
+    """How to pass `request` as `rollback_to`, with a new label if it is among the `used` ones."""
+    return spell_go_back(str(request), current_call(), set(used))
 
 
-def _request(step: int, used: Collection[str]) -> str:
-    """A request to go back to `step` that still has an effect, as it is written in Python."""
-    return repr(unused_request(step, used)) if str(step) in used else str(step)
-
-
-def unused_request(step: int, used: Collection[str]) -> str:
-    """A request to go back to `step` once more."""
-    requests = (f"{step}:{number}" for number in itertools.count(2))
-    return next(request for request in requests if request not in used)
-
-
-def new_run(used: Collection[str] = ()) -> str:
+def new_run(used: Set[str] = frozenset()) -> str:
     """How to train from step 0. `used` is `Advisor.used`."""
-    return f"use another run path, or start over with {go_back(_request(0, used))}"
+    return f"use another run path, or start over with {go_back(0, used)}"

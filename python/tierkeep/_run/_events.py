@@ -65,8 +65,6 @@ def dispatch(
             return
         if row is not None:
             severity, kind, text, step, go_back = row
-            if advisor.is_outdated(kind, step):
-                continue
             if go_back is not None:
                 text = f"{text} {advisor.go_back(go_back)}"
             # A tier that keeps failing for the same reason is an error only the first time.

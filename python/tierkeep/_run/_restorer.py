@@ -441,17 +441,19 @@ class Restorer:
                 )
             how = "fresh"
         accept_older = None if accept_older is None else bool(accept_older)
+        if rollback_to is not None:
+            self.failed_step = rollback_to.step
         with self._session.advisor.choosing:
-            found = self._session.begin(how, step, attempt, accept_older)
-            if found is None and how == "newest" and self._session.rank == 0:
-                self._session.check_own_folder()
-            if how != "newest" or is_named:
-                self.script.record_rollbacks(_rollback.inherited(self._session))
-            elif found is not None:
-                self._warn_if_saved_after_stop(found)
-            self.goes_back = False
+            found = self._session.begin(how, step, attempt, accept_older, rollback_to)
+            self.script.record_rollbacks(self._session.handle.rollbacks())
+            self.goes_back = rollback_to is not None and self.is_pending(rollback_to)
             if rollback_to is not None:
-                found = self._go_back_once(rollback_to, found, accept_older)
+                self.failed_step = None
+                self.script.record_rollbacks([str(rollback_to)])
+        if found is None and how == "newest" and self._session.rank == 0:
+            self._session.check_own_folder()
+        if found is not None and how == "newest" and not is_named:
+            self._warn_if_saved_after_stop(found)
         self._resume_from(found)
         return found
 
@@ -465,23 +467,10 @@ class Restorer:
                 *(found.step, stop),
             )
 
-    def _go_back_once(
-        self, request: _rollback.Rollback, newest: Found | None, accept_older: bool | None
-    ) -> Found | None:
-        if not self.is_pending(request, newest):
-            return newest
-        self.failed_step = request.step
-        found = _rollback.carry_out(request, newest, self._session, accept_older)
-        self.failed_step = None
-        self.goes_back = True
-        self.script.record_rollbacks([str(request)])
-        return found
-
     @_advising
-    def is_pending(self, request: _rollback.Rollback, newest: Found | None) -> bool:
-        """Whether the run has yet to carry out `request`. Logs if not. All ranks call this."""
-        done = _rollback.carried_out(self._session, request, newest)
-        self.script.record_rollbacks(done)
+    def is_pending(self, request: _rollback.Rollback) -> bool:
+        """Whether the run had yet to carry out `request` at the last `find`. Logs if not."""
+        done = self._session.handle.rollbacks()
         if str(request) in done and self._session.rank == 0:
             _rollback.log_repeat(request, done)
         return str(request) not in done
@@ -513,7 +502,6 @@ class Restorer:
 
     def begin_if_new(self) -> None:
         """Called before each save."""
-        self._session.advisor.outdated.clear()  # Later warnings are about new checkpoints.
         if self.has_begun and not self._lacks_source:
             return
         if self.init_from is not None or self.resume_from is not None:
@@ -522,8 +510,7 @@ class Restorer:
                 f"restore loads what {name} names: it must succeed before the first save"
             )
         self._session.begin("fresh" if self._fresh else "new")
-        if self._fresh:
-            self.script.record_rollbacks(_rollback.inherited(self._session))
-        else:
+        self.script.record_rollbacks(self._session.handle.rollbacks())
+        if not self._fresh:
             self.checks.run(Check.starting, has_restored=False)
         self.has_begun, self._fresh = True, False

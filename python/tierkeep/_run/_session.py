@@ -39,6 +39,7 @@ from tierkeep._cluster.nodes import Nodes
 from tierkeep._cluster.ranks.group import Group, Judge
 from tierkeep._run import _supervisor
 from tierkeep._run._events import Callback, dispatch
+from tierkeep._run._rollback import Rollback
 from tierkeep._run._store_once import StoreOnce
 from tierkeep._state._size import bytes_at_least
 from tierkeep._state.device import _numa
@@ -265,14 +266,16 @@ class Session:
         step: int | None = None,
         attempt: int | None = None,
         accept_older: bool | None = None,
+        once: Rollback | None = None,
     ) -> Found | None:
         """Starts an attempt. If an agent starts while the rank waits for its leader, uses it."""
         handle = self.handle
         if how == "newest" and not self._has_begun:
             self.nodes.folder.check_resume(accept_older)
         self.nodes.check_memory(handle.settings, self.state_bytes)
+        request = how, step, attempt, accept_older, once and (str(once), once.is_native)
         try:
-            found = handle.begin(how, step, attempt, accept_older)
+            found = handle.begin(*request)
         except FencedError:
             if not self._has_begun and handle.settings["agent"] is not None:
                 # While the rank is taken, this node holds no replicas of the other job's rank.
@@ -287,8 +290,8 @@ class Session:
             logger.info("this node's agent has started: this rank uses it from now on")
             handle.close(_ABORT_SECONDS, True)
             self.opened = self._open()
-            found = self.opened.begin(how, step, attempt, accept_older)
-        self._has_begun, self._begun_with = True, (how, step, attempt, accept_older)
+            found = self.opened.begin(*request)
+        self._has_begun, self._begun_with = True, request
         self.handle.note_process_age(_process_age())
         return found
 

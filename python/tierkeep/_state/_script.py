@@ -26,7 +26,7 @@ import pathlib
 import time
 import weakref
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from tierkeep._base import _advice
@@ -94,8 +94,6 @@ class Record(NamedTuple):
     inputs: Inputs | None = None
     #: The stored tree of `_job/loop/progress.py`. Up to release 0.2.2, it was JSON.
     loop: Any = None
-    #: The requests that the run has carried out (`_run/_rollback.py`).
-    rollbacks: list[str] | None = None
     named: Named | None = None
     #: What training has frozen or unfrozen (`_state/torch/_trainable.py`).
     trainable: dict[str, Any] | None = None
@@ -200,7 +198,6 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
             *(members.get(name) for name in ("rank", "seeds", "forms", "sources", "inputs")),
         )._replace(
             loop=fields.get("progress", fields.get("loop")),
-            rollbacks=members.get("rollbacks"),
             trainable=members.get("trainable"),
             named=Named(*members["named"][:3]) if "named" in members else None,
         )
@@ -250,14 +247,12 @@ class Script:
 
     def continue_record(self, record: Record | None) -> None:
         """Takes over the history of the run from the checkpoint that it resumes."""
-        if record is not None and record.rollbacks:
-            self.record_rollbacks(record.rollbacks)
         if record is not None and record.named and not self._has_continued:
             self._has_continued = True
             self.record_named(record.named)
 
-    def record_rollbacks(self, requests: list[str]) -> None:
-        """Adds `requests` to those in all later saves."""
+    def record_rollbacks(self, requests: Iterable[str]) -> None:
+        """Adds `requests` to those in all later saves, where the core reads them."""
         self.rollbacks.update(requests)
         self._stored = None
 

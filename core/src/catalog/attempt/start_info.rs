@@ -57,6 +57,8 @@ pub(crate) struct StartInfo {
     /// The step with NaN or infinity that the run has abandoned for the parent (`catalog::resume`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) non_finite: Option<Parent>,
+    /// The values of `rollback_to` that earlier starts have carried out. `None` up to release 0.3.0.
+    pub(crate) rollbacks: Option<BTreeSet<String>>,
 }
 
 /// Where a run in a bucket may have copies in RAM or on disk.

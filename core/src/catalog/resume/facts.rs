@@ -16,12 +16,13 @@ use super::{
     identity,
     non_finite::NonFiniteRun,
     request::{Named, Target},
+    rollback::listed_in,
     sources::{NodeLiveness, Sources, Starter},
     storage::{EmptyBucket, RunBeside},
 };
 use crate::{
     catalog::{
-        after_stop::{is_left_step, read_meta, stopped_at},
+        after_stop::{is_left_step, read_manifest, stopped_at},
         attempt::{Attempts, Parent, has_records},
         last_start::LastStart,
         nodes::ROSTER,
@@ -100,6 +101,8 @@ pub(crate) struct Checked {
     pub(super) stopped_at: Option<u64>,
     /// That stop was a script that left its loop within this step.
     pub(super) is_left_step: bool,
+    /// The requests that it lists, unless a start has resumed from it and so has recorded them.
+    pub(super) rollbacks: Vec<String>,
     /// Newer ones that cannot be restored.
     pub(super) broken: Vec<BrokenStep>,
     /// Why there is none, although one was committed.
@@ -242,8 +245,9 @@ impl Facts {
             Checked { parent, savers, broken, has_history, place, ..Checked::default() };
         if let (Some(key), Some(&rank)) = (checked.key(), checked.savers.first())
             && !attempts.is_parent(&key)
-            && let Some(meta) = read_meta(&tiers, &key, Rank(rank))?
+            && let Some((meta, bytes)) = read_manifest(&tiers, &key, Rank(rank))?
         {
+            checked.rollbacks = listed_in(&meta, &bytes);
             checked.stopped_at = stopped_at(&key, &meta);
             checked.is_left_step = is_left_step(&meta);
         }

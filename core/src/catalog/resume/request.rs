@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Rollback;
 use crate::{
     catalog::resume_point::ResumeRequest,
     error::{Error, Result},
@@ -69,6 +70,9 @@ pub enum Target {
     /// Before this step, to save it again. Unlike a rollback, this abandons nothing until the start's own
     /// first checkpoint is complete.
     Replace(u64),
+    /// At this step if the request is pending, and otherwise at the newest one. The leader turns this into
+    /// another target before it asks the rules.
+    Once(Rollback),
 }
 
 impl Target {
@@ -111,7 +115,7 @@ impl Named {
         Self { step: Some(step), attempt: None }
     }
 
-    pub(super) fn of(key: &CheckpointKey) -> Self {
+    pub(crate) fn of(key: &CheckpointKey) -> Self {
         Self { step: Some(key.step.0), attempt: Some(key.attempt.number) }
     }
 

@@ -6,7 +6,7 @@
 //! - A round asks every tier and every live agent once.
 //! - A start that is refused changes nothing for any history that has a checkpoint.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use super::{
     folder_check::check_folder,
@@ -19,10 +19,11 @@ use crate::{
         attempt::{AttemptRecord, Attempts},
         disk_replicas::user_mark,
         resume::{
-            Conflict, Facts, Fallback, OtherNodes, Plan, Refusal, Request, Sources, Starter,
-            Target, Verdict, Waited, settle,
+            Conflict, Facts, Fallback, Named, OtherNodes, Plan, Refusal, Request, Sources, Starter,
+            Target, Verdict, Waited, carried_out, settle,
         },
         resume_point::{ResumeRequest, answering, describe_silent},
+        survey::survey,
     },
     cluster::{ANSWER_WITHIN, answers::NodeAnswers, inventory::Inventory, notice::Notice},
     config::{
@@ -47,6 +48,41 @@ pub(super) struct Choice<'a> {
     pub(super) plan: Plan,
     /// The highest attempt number that any round has seen.
     pub(super) highest: u32,
+    /// The values of `rollback_to` that are no longer pending.
+    pub(super) rollbacks: BTreeSet<String>,
+}
+
+/// [`choose`] for any target. A pending rollback needs a second choice, which replaces the newest step.
+pub(super) fn choose_once(
+    storage: &RankStorage,
+    request: Request,
+    decision: u32,
+) -> Result<Result<Choice<'_>, Refusal>> {
+    let choose = |target: Target| choose(storage, target.with(request.fallback), decision);
+    let Target::Once(rollback) = request.target else { return choose(request.target) };
+    let newest = match choose(Target::Newest)? {
+        Ok(newest) if !rollback.is_in(&newest.rollbacks) => newest,
+        other => return Ok(other),
+    };
+    // A step that the user names counts more than the rule for NaN and infinity.
+    let mut left = None;
+    if let Some(bad) = newest.plan.non_finite {
+        let lineage = newest.facts.attempts.lineage_of(&bad.attempt);
+        let found = survey(&newest.round.sources().tiers)?.into_iter().map(|it| it.key);
+        let mut kept = found.filter(|key| *key <= bad.key() && lineage.contains(key));
+        left = kept.rfind(|key| key.step.0 == rollback.step).as_ref().map(Named::of);
+    }
+    let (target, warning) = rollback.decide(newest.plan.parent().map(|it| it.step), left);
+    let mut chosen = target.map_or(Ok(Ok(newest)), choose)?;
+    if let (Some(Target::Replace(_)), Ok(older)) = (target, &chosen) {
+        // That has found the newest older step, but the later ones would count until the next save.
+        let key = older.plan.found.key();
+        chosen = choose(key.map_or(Target::Fresh, |key| Target::Rollback(Named::of(&key))))?;
+    }
+    if let (Ok(choice), Some(text)) = (&mut chosen, warning) {
+        choice.plan.warnings.push(Event::warning("rollback", Some(rollback.step), text));
+    }
+    Ok(chosen)
 }
 
 /// # Errors
@@ -95,7 +131,8 @@ pub(super) fn choose(
             }
             Verdict::Start(mut plan) => {
                 plan.warnings.extend(doubt.map(|text| Event::warning("other_history", None, text)));
-                return Ok(Ok(Choice { round, facts, plan, highest }));
+                let rollbacks = carried_out(&sources, &facts, &plan)?;
+                return Ok(Ok(Choice { round, facts, plan, highest, rollbacks }));
             }
             Verdict::Wait { until, who } => waiting.pause(until, &who)?,
             Verdict::SetAside(conflict) if times_set_aside < SET_ASIDE_MAX => {

@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
     KnownReplicas,
-    choice::{Choice, Round, choose},
+    choice::{Choice, Round, choose, choose_once},
     revive::revive,
 };
 use crate::{
@@ -63,7 +63,7 @@ pub(super) fn record_decision(
     request: Request,
     decision: u32,
 ) -> Result<Result<(AttemptRecord, KnownReplicas), Refusal>> {
-    let mut chosen = choose(storage, request, decision);
+    let mut chosen = choose_once(storage, request, decision);
     if chosen.as_ref().is_err_and(Error::is_not_found)
         && let Some(copy) = revive(storage, request, decision)?
     {
@@ -142,7 +142,7 @@ fn ram_holders(storage: &RankStorage, inventory: &Inventory) -> Result<BTreeMap<
 }
 
 fn create_record(
-    Choice { round, facts, plan, highest }: &Choice<'_>,
+    Choice { round, facts, plan, highest, rollbacks }: &Choice<'_>,
     decision: u32,
 ) -> Result<AttemptRecord> {
     let storage = round.storage;
@@ -201,6 +201,7 @@ fn create_record(
         took_newest: plan.takes_newest,
         stop: plan.stop,
         non_finite: plan.non_finite,
+        rollbacks: Some(rollbacks.clone()),
         without_bucket: storage.bucket.is_some() && bucket.is_none(),
     });
     let may_stay_in_ram = storage.peers.is_some() && bucket.is_none() && !config.is_bucket_only();
@@ -369,8 +370,11 @@ fn report_parent(
     let attempt = parent.attempt.number;
     let key = parent.key();
     if plan.target == Target::Fresh {
+        // After a rollback to a step that only the trainer has, the job does not start over.
+        let is_native = plan.warnings.iter().any(|it| it.kind == "rollback");
+        let what = if is_native { "keeps none of its own steps" } else { "starts over" };
         let text = format!(
-            "the run starts over: step {step} and all older steps stay until `tierkeep gc \
+            "the run {what}: step {step} and all older steps stay until `tierkeep gc \
              --abandoned`; to go back, use {}",
             advice::copy(Some(step), Some(attempt))
         );

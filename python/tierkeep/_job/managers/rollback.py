@@ -167,7 +167,7 @@ class Pending:
         def judge(newest: list[int | None]) -> bool:
             is_ahead = max(step or 0 for step in newest) > self._step
             if is_ahead and self._is_marked(manager):
-                log_repeat(self._request, [str(self._request)])
+                log_repeat(self._request, {str(self._request)})
                 return False
             return is_ahead
 

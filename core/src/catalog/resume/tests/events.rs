@@ -287,6 +287,7 @@ impl Case {
                 let named = self.restorable.iter().find(|it| Some(**it) == attempt.zip(step));
                 named.map_or(Outcome::Fails, resumes)
             }
+            Target::Once(_) => unreachable!("the leader replaces this target"),
         }
     }
 
