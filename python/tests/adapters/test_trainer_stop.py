@@ -30,7 +30,7 @@ class Preempt(TrainerCallback):
 @pytest.fixture(autouse=True)
 def own_exit_code():
     yield
-    unfinished.acknowledge()
+    unfinished.Stop().acknowledge()
 
 
 def train(keeper, out, at=None, *callbacks, **options):
@@ -256,7 +256,7 @@ def test_job_that_its_time_limit_has_stopped_continues(run, tmp_path):
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("ending", "code"),
-    [("", 143), ("sys.exit(0)", 143), ("sys.exit(3)", 3), ("unfinished.acknowledge()", 0)],
+    [("", 143), ("sys.exit(0)", 143), ("sys.exit(3)", 3), ("unfinished.Stop().acknowledge()", 0)],
 )
 def test_stopped_script_ends_as_usual_but_not_with_success(tmp_path, ending, code):
     script = f"""
@@ -265,7 +265,7 @@ def test_stopped_script_ends_as_usual_but_not_with_success(tmp_path, ending, cod
         from tierkeep._job import unfinished
         log = open(sys.argv[1], "w")
         log.write("buffered")
-        unfinished.guard("run", [], 143)
+        unfinished.guard(unfinished.Unfinished("run", 1, []), 143)
         {ending}
     """
     assert ended(python(script, tmp_path / "log")) == (code, "handler\n", "")

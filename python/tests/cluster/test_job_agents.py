@@ -53,6 +53,19 @@ def test_agents_launched_by_a_job_survive_a_node_replacement_and_exit_with_it(la
     started([b, c, c, spare], 2).kill()
 
 
+def test_a_rollback_is_not_repeated_after_the_loss_of_the_leaders_node(lab):
+    a, b, spare = lab.nodes[:3]
+    job = Job([a, b])
+    assert job.restore(lab.run, rollback_to=0, disk_every=100) == 0
+    job.save(1, "peer")
+    a.cut()
+    a.kill_all()
+    job.kill()
+    job = Job([spare, b])
+    assert job.restore(lab.run, rollback_to=0, disk_every=100) == 1
+    job.kill()
+
+
 def test_a_step_in_ram_survives_a_kill_of_all_processes_and_the_loss_of_a_node(lab):
     a, b = nodes = lab.nodes[:2]
     job = started(nodes)

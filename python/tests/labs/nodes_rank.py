@@ -26,11 +26,11 @@ def value(step):
     return step and 100 * step + (rank if rank in ckpt.settings["savers"] else 0)
 
 
-def restore(run, **options):
+def restore(run, rollback_to=None, **options):
     global ckpt
     state["w"][:] = 0
     ckpt = tierkeep.Checkpointer(run, **options)
-    found = ckpt.restore(state)
+    found = ckpt.restore(state, rollback_to=rollback_to)
     step = found.step if found else 0
     assert (state["w"] == value(step)).all(), f"wrong bytes at step {step}"
     return step

@@ -171,12 +171,12 @@ def test_warning_can_be_turned_off(run: Path, caplog: Log, monkeypatch: pytest.M
     assert not warnings(caplog)
 
 
-def test_failure_of_the_check_does_not_fail_a_save(
-    run: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failure_of_the_check_does_not_fail_a_save(run, monkeypatch, failed_checks):
     monkeypatch.setattr(_variables, "training_objects", lambda: 1 / 0)
     train(run, dict)
     assert tierkeep.latest_step(run) == 3
+    assert "ZeroDivisionError" in failed_checks[0]
+    failed_checks.clear()
 
 
 def test_check_keeps_no_variable_alive(run: Path) -> None:
