@@ -17,7 +17,7 @@ from tierkeep._job.native import RollbackPoint, of_first_rank
 from tierkeep._job.patches import wrapped
 from tierkeep._run._rollback import Rollback
 from tierkeep._tierkeep import Found
-from tierkeep.accelerate._common import first_shard
+from tierkeep.accelerate._common import first_shard, own
 from tierkeep.errors import TierkeepError
 from tierkeep.transformers._compat import LOAD_OPTIMIZER
 from tierkeep.transformers._own_checkpoints import Log, OwnCheckpoints
@@ -125,7 +125,7 @@ def apply_changes(
     first = None if found is None else first_shard(job, found)
 
     def around(load: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        state = {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler}
+        state = {"optimizer": own(trainer.optimizer), "scheduler": trainer.lr_scheduler}
         edits.before_native_load(job, state)
         load(*args, **kwargs)
         edits.after_native_load(job, state, first, applies, _OF_ARGUMENTS)
