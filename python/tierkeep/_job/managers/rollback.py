@@ -37,7 +37,7 @@ _ASIDE = "abandoned"
 
 
 class ManagerSteps:
-    """The steps of a manager, for `Job.begin`. `Pending` carries out a request before that."""
+    """The steps of a manager, for `Job.choose`. `Pending` carries out a request before that."""
 
     def __init__(self, manager: Manager, *, needs_native: bool) -> None:
         self._manager = manager
