@@ -100,6 +100,13 @@ def test_only_a_finished_job_with_other_settings_fails(train, run, caplog, capsy
     assert warnings(caplog) == []
 
 
+def test_limit_that_lightning_fills_in_is_no_edit(run, monkeypatch):
+    with monkeypatch.context() as patch:  # Release 0.3.0 recorded the limit before `fit` set it.
+        patch.setattr(pl.Trainer, "min_epochs", None)
+        under_lightning(run, 2, 0.5)
+    under_lightning(run, 2, 0.5)
+
+
 def test_trainers_checkpoint_of_a_deleted_run_is_no_result_of_another_rate(run):
     under_trainer(run, 2, 0.5, saves="steps")
     tierkeep.remove(run)

@@ -17,7 +17,7 @@ _TRAINING = (
     *("gradient_clip_val", "gradient_clip_algorithm"),
 )
 #: What `fit` puts in place of None. Earlier releases have recorded the None.
-_FILLED_IN = {"max_epochs": (-1, 1000), "min_epochs": (1,)}
+_FILLED_IN = {"max_epochs": (-1, 1000), "min_epochs": (0, 1)}
 
 
 def of(trainer: Any, module: Any, is_tuned: bool) -> Experiment:
