@@ -6,6 +6,7 @@ pub mod retention;
 pub mod bucket;
 pub mod job;
 pub(crate) mod node_disk;
+pub(crate) mod real_path;
 pub mod redundancy;
 pub mod variables;
 
@@ -17,6 +18,7 @@ use std::{
 
 use bytesize::ByteSize;
 
+pub(crate) use self::real_path::real;
 use crate::{
     config::{
         best::{KeepBest, Mode},
@@ -375,17 +377,6 @@ fn disk_replicas() -> Result<Option<bool>> {
     let wrong = |text| Error::invalid(format!("{name} = {text:?}: it must be on, off or auto"));
     let text = word(name).filter(|text| !text.trim().eq_ignore_ascii_case("auto"));
     text.map(|text| parse::boolean(&text).ok_or_else(|| wrong(text))).transpose()
-}
-
-/// Resolves symbolic links, so that all paths to one destination give the same result.
-pub(crate) fn real(destination: &Path) -> PathBuf {
-    destination.canonicalize().unwrap_or_else(|_| {
-        let parent = destination.parent().and_then(|p| p.canonicalize().ok());
-        match (parent, destination.file_name()) {
-            (Some(parent), Some(name)) => parent.join(name),
-            _ => destination.into(),
-        }
-    })
 }
 
 /// The directory of a run's records on this node ([`Config::home`]).

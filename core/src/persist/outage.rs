@@ -72,6 +72,11 @@ impl Persister {
         self.context.file_server.outage().or(away.map(|(who, _)| format!("{who} does not answer")))
     }
 
+    /// Whether an outage may keep the reports of live ranks from arriving. A node that is gone sends none.
+    pub(super) fn are_reports_held_up(&self) -> bool {
+        !self.decisions().is_spread() && self.outage().is_some()
+    }
+
     /// Skips `save`. Of the saves that an outage skips, only the first is a warning.
     pub(crate) fn skip(&self, save: &Save, why: &SkipReason) {
         let log = &self.context.event_log;

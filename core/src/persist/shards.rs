@@ -170,21 +170,22 @@ impl RamShards {
             return Ok(());
         }
         decisions.progress.resend_reports()?;
-        let unreported: Vec<(u64, String)> = {
-            let state = self.lock();
-            let open = state.shards.values().filter(|s| s.published && !s.reported);
-            open.filter(|s| self.context.is_own(&s.key) && (is_spread || !s.complete))
-                .map(|s| (s.key.step.0, s.digest.clone()))
-                .collect()
-        };
         let config = &self.context.config;
-        for (step, digest) in unreported {
-            // In a shared directory, the digest was recorded before the shard was published.
-            let has_digest = is_spread && (!digest.is_empty() || !config.replicated.is_empty());
-            decisions.progress.report_in_ram(step, config.rank, has_digest.then_some(&digest))?;
-            if let Some(shard) = self.lock().shards.get_mut(&step) {
-                shard.reported = true;
+        let steps = {
+            let state = self.lock();
+            let own = state.shards.values().filter(|s| s.published && self.context.is_own(&s.key));
+            let is_new = |s: &Shard| !s.reported && (is_spread || !s.complete);
+            if !own.clone().any(is_new) {
+                return Ok(());
             }
+            // Messages to the leader may overtake each other, so each repeats the steps that are still open.
+            let open = own.filter(|s| is_new(s) || (is_spread && !s.complete));
+            let has_digest = |digest: &String| !digest.is_empty() || !config.replicated.is_empty();
+            Vec::from_iter(open.map(|s| (s.key.step.0, Some(s.digest.clone()).filter(has_digest))))
+        };
+        decisions.progress.report_in_ram(config.rank, &steps)?;
+        for (step, _) in steps {
+            self.lock().shards.entry(step).and_modify(|shard| shard.reported = true);
         }
         Ok(())
     }
@@ -224,9 +225,9 @@ impl RamShards {
                 Ok(Completeness::Complete) => None,
                 Ok(Completeness::GivenUp(why)) => Some(why),
                 Ok(Completeness::Missing(missing)) => {
-                    Some(format!("{} did not save the step", name_ranks(&missing)))
+                    Some(format!("{} did not save the step", self.name_ranks(&missing)))
                 }
-                Err(_) => Some("another rank did not save the step".into()),
+                Err(e) => Some(format!("the other ranks' reports are unknown ({})", e.chain())),
             };
             match why {
                 None => {
@@ -257,7 +258,7 @@ impl RamShards {
         };
         let has_any = self.newest().is_some();
         let way_out = if has_any { "" } else { ": call save on every rank, also with `ranks=[0]`" };
-        let why = format!("{} did not save the step in time{way_out}", name_ranks(&missing));
+        let why = format!("{} did not save the step in time{way_out}", self.name_ranks(&missing));
         let failed = StepOutcome::GivenUp(why.as_str().into());
         if self.context.decisions.in_ram(shard.key.step.0, failed.clone())? != failed {
             return Ok(false); // Another rank recorded something else. The next turn reads it.
@@ -285,10 +286,15 @@ impl RamShards {
     pub(super) fn fail_all(&self, fenced: Option<&Error>) {
         self.context.outcomes().end_all(self.lock().saves(), fenced);
     }
-}
 
-/// The ranks to name in a message. `list` is empty if a shard exists but could not be compared with the
-/// others.
-fn name_ranks(list: &[u32]) -> String {
-    if list.is_empty() { "another rank".into() } else { ranks(list) }
+    /// The ranks to name in a message. `missing` is empty if a shard exists but could not be compared with
+    /// the others. With agents, only the leader knows which of several ranks are missing.
+    fn name_ranks(&self, missing: &[u32]) -> String {
+        let is_guess = self.context.decisions.is_spread() && !self.context.config.leads();
+        if missing.is_empty() || (is_guess && missing.len() > 1) {
+            "another rank".into()
+        } else {
+            ranks(missing)
+        }
+    }
 }

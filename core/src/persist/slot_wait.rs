@@ -5,6 +5,7 @@
 //! - A `slot_wait` that the user has set is not extended.
 //! - A rank that waits for a slot behind a moving copy sends heartbeats, so the others do not give up its
 //!   step. A rank that never calls `save` sends none.
+//! - The silence of other ranks does not count while their reports cannot arrive.
 //! - A write that fails again and again extends nothing.
 
 use std::{sync::Arc, time::Duration};
@@ -160,6 +161,9 @@ impl<'a> SlotWait<'a> {
 
     /// Whether the ranks that an older step lacks have been silent for too long.
     pub(crate) fn are_stragglers_late(&mut self) -> bool {
+        if self.persister.are_reports_held_up() {
+            self.theirs.1 = self.persister.context.clock.monotonic();
+        }
         if self.since(self.theirs.1) < self.patience {
             return false;
         }
@@ -168,7 +172,9 @@ impl<'a> SlotWait<'a> {
             self.persister.shards.lock().shards.iter().find(|it| !it.1.complete).map(|it| *it.0);
         let count = step
             .and_then(|step| context.decisions.heartbeats.count(step, RankProgress::InRam).ok());
-        let Some(count) = count.filter(|count| *count > self.theirs.0) else { return true };
+        let Some(count) = count.filter(|count| *count > self.theirs.0) else {
+            return !self.persister.are_reports_held_up(); // The call may have waited through an outage.
+        };
         self.theirs = (count, context.clock.monotonic());
         context.event_log.note_progress(&*context.clock);
         false

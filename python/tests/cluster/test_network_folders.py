@@ -190,7 +190,7 @@ def outage(lab: Lab, only: int | None = None, seconds_max: float = 30) -> Iterat
 
 
 def test_steps_reach_other_nodes_while_the_file_server_hangs(lab):
-    mount(lab, "attr_timeout=60,entry_timeout=60")  # Agents resolve the path for each request.
+    mount(lab, "attr_timeout=0,entry_timeout=0")
     job = Job(lab.nodes)
     assert job.restore(lab.run, replicas=1) == 0
     job.save(1, "disk")

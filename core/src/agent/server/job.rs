@@ -28,7 +28,7 @@ use crate::{
         survey::{InBucket, in_bucket, survey},
     },
     cluster::{RunLocation, json, parity},
-    config::{self, Config, bucket::Bucket, job::agent_lock, real},
+    config::{self, Config, bucket::Bucket, job::agent_lock, real, real_path::Resolved},
     error::{Context, Error, Result},
     tier::{
         Tier,
@@ -47,6 +47,8 @@ use crate::{
 pub(super) struct JobRun {
     pub(super) ram_dir: PathBuf,
     destination: PathBuf,
+    /// For the agent's whole life, as `ram_dir`.
+    _path: Arc<Resolved>,
     home: PathBuf,
     /// The bucket of the last trainer.
     bucket: Mutex<Option<Bucket>>,
@@ -182,6 +184,7 @@ impl AgentServer {
         let home = config::home(&settings.ram_root, destination);
         let job = JobRun {
             destination: destination.into(),
+            _path: Resolved::new(destination),
             overflow: Overflow::new(&home, &ram_dir, None).map(Arc::new),
             has_default_budget: settings.ram_bytes_max.is_none(),
             ram_dir,

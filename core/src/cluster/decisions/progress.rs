@@ -58,14 +58,18 @@ impl Progress {
         })
     }
 
-    /// Reports that the shard is in RAM, with the digest of the rank's replicated tensors.
-    pub(crate) fn report_in_ram(&self, step: u64, rank: u32, digest: Option<&str>) -> Result<()> {
+    /// Reports that the shards of these steps are in RAM, each with the digest of its replicated tensors.
+    pub(crate) fn report_in_ram(&self, rank: u32, steps: &[(u64, Option<String>)]) -> Result<()> {
         if let Some(node) = &self.store.node {
-            return node.report_in_ram(step); // The digest was recorded before the shard was published.
+            // The digests were recorded before the shards were published.
+            return steps.iter().try_for_each(|(step, _)| node.report_in_ram(*step));
         }
-        let digest = digest.map(|digest| (Topic::Digest.at(step), format!("!{digest}")));
-        let in_ram = (Topic::Report(RankProgress::InRam).at(step), COMPLETE.into());
-        self.send(rank, digest.into_iter().chain([in_ram]).collect())
+        let mut entries = Vec::new();
+        for (step, digest) in steps {
+            entries.extend(digest.iter().map(|it| (Topic::Digest.at(*step), format!("!{it}"))));
+            entries.push((Topic::Report(RankProgress::InRam).at(*step), COMPLETE.into()));
+        }
+        self.send(rank, entries)
     }
 
     /// In a shared directory: deletes such reports, after the step's outcome in RAM was recorded. All nodes

@@ -7,10 +7,11 @@
 //! # Invariants
 //!
 //! - If a step was complete in RAM, every rank reports it as complete, even a rank that checks late.
+//! - Complete steps are recorded oldest first. So an older step without a record does lack a shard.
 
 use std::sync::{Once, atomic::Ordering};
 
-use super::RamShards;
+use super::{RamShards, Shard};
 use crate::{
     catalog::commit::{Gathered, TierListing, gather},
     cluster::decisions::{RankProgress, StepOutcome},
@@ -90,6 +91,11 @@ impl RamShards {
         }
         if !missing.is_empty() || decisions.topology.relies_on_leader()? {
             return Ok(decisions.refusal()?.map(|why| StepOutcome::GivenUp(why.into())));
+        }
+        let open = |s: &&Shard| s.published && !s.complete;
+        let older = self.lock().shards.range(..key.step.0).map(|it| it.1).rfind(open).cloned();
+        if let Some(older) = older {
+            self.completeness(&older.key)?;
         }
         let mut seen = StepOutcome::Complete;
         if !self.has_equal_digests(key.step.0)? {

@@ -21,7 +21,7 @@ use crate::{
         attempt::{self, AttemptRecord, Attempts},
         commit::{Gathered, TierListing, gather},
         resume::{Fallback, Request, Target},
-        survey::InBucket,
+        survey::{InBucket, survey},
     },
     cluster::decisions::{Decisions, local::LocalDecisions},
     config::Config,
@@ -89,13 +89,17 @@ pub(super) fn lead(
         Err(e) if fallback < Fallback::AnyStep => return Err(e.with_hint(Hint::AcceptOlder)),
         _ => return Ok(None),
     }
-    for key in candidates(last, &decisions, target)? {
+    let reported = decisions.progress.complete_in_ram(&last.savers)?;
+    let unreported = unreported(storage, last, &decisions, &reported)?;
+    let steps = unreported.iter().map(|step| (*step, false)).chain(reported).collect();
+    for key in candidates(last, steps, target) {
         let Some(saved) = attempts.find_or_rebuild(&key.attempt) else { continue };
         let round = Round { storage, messages: messages(&storage.config), id: Id::random()?, key };
         let lost = round.lead(decision, &saved.savers, fallback >= Fallback::AnyStep);
         round.clear();
         let why = match lost {
             Ok(None) => break,
+            Ok(Some(_)) if unreported.contains(&round.key.step.0) => continue,
             Ok(Some(why)) => why,
             Err(e) if fallback > Fallback::Never => e.chain(),
             Err(e) => return Err(e.with_hint(Hint::AcceptOlder)),
@@ -105,16 +109,37 @@ pub(super) fn lead(
     Ok(Some(skipped))
 }
 
+/// The newer steps of `last` in this node's RAM. All ranks may have saved them while the file server hung.
+fn unreported(
+    storage: &RankStorage,
+    last: &AttemptRecord,
+    decisions: &Decisions,
+    reported: &BTreeMap<u64, bool>,
+) -> Result<Vec<u64>> {
+    let mut steps = Vec::new();
+    for found in survey(&[&*storage.ram])? {
+        let step = found.key.step.0;
+        if found.key.attempt.is(&last.attempt)
+            && !found.listings[0].manifests.is_empty()
+            && reported.range(step..).next().is_none()
+            && decisions.was_in_ram(step)?.is_none()
+        {
+            steps.push(step);
+        }
+    }
+    Ok(steps)
+}
+
 /// The checkpoints that the start wants and that RAM may still have, newest first. The list ends with the
 /// first one that the ranks knew to be complete, because they then reused the slots of older ones.
 fn candidates(
     last: &AttemptRecord,
-    decisions: &Decisions,
+    steps: BTreeMap<u64, bool>,
     target: Target,
-) -> Result<Vec<CheckpointKey>> {
+) -> Vec<CheckpointKey> {
     let in_bucket = matches!(last.parent_in_bucket, Some(InBucket::Sealed | InBucket::Complete));
     let parent = last.parent.filter(|_| !in_bucket).map(|parent| (parent.key(), true));
-    let own = decisions.progress.complete_in_ram(&last.savers)?.into_iter().rev();
+    let own = steps.into_iter().rev();
     let own = own.map(|(step, known)| (CheckpointKey::new(Step(step), &last.attempt), known));
     let is_wanted = |key: &CheckpointKey| match target {
         Target::Replace(step) => key.step.0 < step,
@@ -128,7 +153,7 @@ fn candidates(
             break;
         }
     }
-    Ok(keys)
+    keys
 }
 
 /// One try to copy one checkpoint to disk.
