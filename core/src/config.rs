@@ -74,6 +74,8 @@ pub struct Config {
     pub rank: u32,
     /// The number of processes in the job, including those that do not save.
     pub world: u32,
+    /// True if all ranks are known to share this one's directory in RAM. Must be the same on all ranks.
+    pub is_one_node: bool,
     /// The ranks that save, in ascending order. The other ranks restore what these saved.
     pub savers: Vec<u32>,
     /// Rules for replicated tensors, which are stored only once; the ranks that have them share the work. The
@@ -174,6 +176,7 @@ impl Config {
             ram_bytes_max: ram_bytes_max()?,
             rank: 0,
             world: 1,
+            is_one_node: false,
             savers: vec![0],
             replicated: Vec::new(),
             attempt_id: None,
@@ -362,6 +365,11 @@ impl Config {
     #[must_use]
     pub fn home(&self) -> PathBuf {
         home(&self.ram_root, &self.destination)
+    }
+
+    /// The directory below which ranks without connected agents record their decisions.
+    pub(crate) fn decisions_root(&self) -> PathBuf {
+        if self.is_one_node { self.ram_dir() } else { self.home() }
     }
 
     /// The run's directory in the RAM tier. It depends on the whole destination, so that two runs with the

@@ -148,6 +148,7 @@ fn configure(config: &mut Config, settings: &Bound<'_, PyDict>) -> PyResult<Opti
         match name {
             "rank" => config.rank = value.extract()?,
             "world_size" => config.world = value.extract()?,
+            "is_one_node" => config.is_one_node = value.extract()?,
             "savers" => config.savers = value.extract()?,
             "replicated" => {
                 let rules: Vec<(String, Vec<u32>)> = value.extract()?;

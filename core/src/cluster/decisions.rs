@@ -1,7 +1,8 @@
 //! Decisions that all ranks of a job follow without waiting for each other: the first rank that has to
 //! decide records its decision, and the others read it.
 //!
-//! If the ranks share a directory, the decisions lie there (`local`). If the ranks run on several nodes,
+//! If the ranks share a directory, the decisions lie there (`local`). That directory is in RAM if they are
+//! known to share a node, so that a disk which hangs holds up no save. If the ranks have connected agents,
 //! the leader's agent keeps the decisions, and the other agents receive them from it (`remote`). Then no
 //! rank can list what the others have. Instead, each rank reports how far its own shard is, and the leader
 //! records when all shards are there.
@@ -63,6 +64,8 @@ const COMPLETE: &str = "whole";
 #[derive(Debug)]
 pub(crate) struct Decisions {
     store: Arc<Store>,
+    /// If the decisions are in RAM: their directory on disk, where the next start looks for the seals.
+    seals: Option<Box<Self>>,
     pub(crate) progress: Progress,
     pub(crate) heartbeats: Heartbeats,
     pub(crate) topology: Topology,
@@ -145,12 +148,14 @@ impl Decisions {
 
     /// The same for a running rank, which shares its reads and reports with the others of its node.
     pub(crate) fn of_rank(config: &Config, attempt: &AttemptRef) -> Self {
-        let at = Backend::in_directory(&config.home(), attempt, config.is_lone());
+        let at = Backend::in_directory(&config.decisions_root(), attempt, config.is_lone());
         let node = match &at {
             Backend::Here(shared) => Some(NodeView::join(shared.clone(), config, attempt)),
             _ => None,
         };
-        Self::with(Store { at, spread: false, node })
+        let on_disk = || Self::new(&config.home(), attempt, config.is_lone()).into();
+        let seals = config.is_one_node.then(on_disk);
+        Self { seals, ..Self::with(Store { at, spread: false, node }) }
     }
 
     /// Decisions for ranks on several nodes. This node is the leader's and keeps them.
@@ -172,6 +177,7 @@ impl Decisions {
             plans: Plans { store: store.clone() },
             retention: Retention { store: store.clone() },
             backlog: Backlog { store: store.clone() },
+            seals: None,
             store,
         }
     }
@@ -181,6 +187,11 @@ impl Decisions {
         self.store.spread
     }
 
+    /// True if the ranks agree through the run's directory, which may hang.
+    pub(crate) fn need_disk(&self) -> bool {
+        !self.is_spread() && self.seals.is_none()
+    }
+
     /// The decisions of a job on several nodes, if this node keeps them.
     pub(crate) fn kept_here(&self) -> Option<&LocalDecisions> {
         self.store.kept_here()
@@ -188,7 +199,8 @@ impl Decisions {
 
     /// For the leader: records that the shards of all ranks at `step` are on disk.
     pub(crate) fn seal(&self, step: u64) -> Result<()> {
-        self.store.record(&Topic::Sealed.at(step), COMPLETE).map(drop)
+        self.store.record(&Topic::Sealed.at(step), COMPLETE)?;
+        self.seals.iter().try_for_each(|on_disk| on_disk.seal(step))
     }
 
     /// Whether the leader has recorded that `step` is sealed on disk.
@@ -467,7 +479,8 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub(crate) fn forget_before(&self, step: u64) -> Result<()> {
-        self.store.forget(&[Expiry::Disk, Expiry::Seal], step)
+        self.store.forget(&[Expiry::Disk, Expiry::Seal], step)?;
+        self.seals.iter().try_for_each(|on_disk| on_disk.forget_before(step))
     }
 
     /// The same, but what is recorded about sealed and kept steps stays.

@@ -74,7 +74,7 @@ impl Persister {
 
     /// Whether an outage may keep the reports of live ranks from arriving. A node that is gone sends none.
     pub(super) fn are_reports_held_up(&self) -> bool {
-        !self.decisions().is_spread() && self.outage().is_some()
+        self.decisions().need_disk() && self.outage().is_some()
     }
 
     /// Skips `save`. Of the saves that an outage skips, only the first is a warning.

@@ -419,6 +419,9 @@ pub struct Open {
     /// A slow tier may get more slots than `slots`.
     #[prost(bool, tag = "31")]
     pub allows_extra_slots: bool,
+    /// All ranks share this node's RAM.
+    #[prost(bool, tag = "42")]
+    pub is_one_node: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Bucket {

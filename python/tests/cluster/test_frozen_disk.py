@@ -33,12 +33,12 @@ def frozen(node, disk):
         thaw()
 
 
-@pytest.mark.parametrize(("nodes", "victim"), [(1, 0), (2, 0), (2, 1)])
+@pytest.mark.parametrize(("nodes", "victim"), [([0], 0), ([0, 0], 0), ([0, 1], 0), ([0, 1], 1)])
 def test_job_trains_pins_and_uploads_while_a_disk_is_frozen(lab, nodes, victim):
     node, url, disk = lab.nodes[victim], f"file://{lab.root}/gpt", f"{lab.here}/disk"
     node.run("mkfs.ext4", "-q", f"{lab.root}/image", "32m")
     node.run("mount", "-o", "loop", f"{lab.root}/image", disk)
-    job = Job(lab.nodes[:nodes])
+    job = Job([lab.nodes[number] for number in nodes])
     assert job.restore(url, disk=disk, object_keep_every=5) == 0
     job.save(1, "object")
     job.each("ckpt.wait_all()")

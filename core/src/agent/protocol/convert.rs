@@ -75,6 +75,7 @@ pub(crate) fn open(config: &Config, start: Id, nonce: Id) -> wire::Open {
         metric: config.metric.clone(),
         mode: config.mode.map(|mode| mode.name().into()),
         never_skips: config.never_skips,
+        is_one_node: config.is_one_node,
         disk_replicas: config.disk_replicas,
         given_job: config.job.given.clone(),
         derived_job: config.job.derived.clone(),
@@ -109,6 +110,7 @@ pub(crate) fn config(open: &wire::Open, ram_root: PathBuf) -> Result<Config> {
         ram_bytes_max: None,
         rank: open.rank,
         world: open.world,
+        is_one_node: open.is_one_node,
         // Only the trainer needs to know which tensors are replicated.
         replicated: if open.replicated { all() } else { Vec::new() },
         savers: open.savers.clone(),

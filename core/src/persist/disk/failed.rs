@@ -44,7 +44,7 @@ impl DiskLane {
         self.forget_unreplicated(step);
         // Else only a seal deletes decisions, and a job may run for days without one.
         if let Some(old) = old.filter(|_| self.context.config.leads())
-            && self.context.decisions.is_spread()
+            && !self.context.decisions.need_disk()
             && let Err(e) = self.context.decisions.forget_saves_before(old)
         {
             tracing::debug!("could not delete older coordination records: {}", e.chain());

@@ -67,9 +67,9 @@ impl DiskLane {
         }
     }
 
-    /// With agents, a step in RAM needs nothing else of the disk. So this lane's thread makes the check.
+    /// If a step in RAM needs nothing else of the disk, this lane's thread makes the check.
     pub(in crate::persist) fn check_fence_soon(&self) -> Result<()> {
-        if !self.context.decisions.is_spread() {
+        if self.context.decisions.need_disk() {
             return self.check_fence();
         }
         locked(&self.state).is_fence_check_due = true;

@@ -72,7 +72,7 @@ pub(super) fn take_over(
     let decisions = match &storage.peers {
         // Also for a single rank, because the agents of other nodes ask.
         Some(peers) => Decisions::spread_from(peers.cluster.local_decisions(config, record)),
-        None => Decisions::new(&config.home(), &record.attempt, config.is_lone()),
+        None => Decisions::new(&config.decisions_root(), &record.attempt, config.is_lone()),
     };
     // The persister records it again, and reports an error.
     let is_recorded = BacklogStep::record_all(&backlog, &decisions).is_ok();

@@ -107,7 +107,9 @@ impl KnownLocations<'_> {
             }
             _ => {
                 let backlog =
-                    Decisions::new(&storage.config.home(), &record.attempt, false).backlog.steps();
+                    Decisions::new(&storage.config.decisions_root(), &record.attempt, false)
+                        .backlog
+                        .steps();
                 !backlog.is_ok_and(|all| all.iter().all(|(kept, _)| *kept != step))
             }
         }

@@ -70,6 +70,7 @@ class Nodes:
         self._group: Group | None = None
         self._plan: Plan | None = None
         self._leads = True
+        self._is_one_node = False
         #: The ranks with this rank's RAM tier. Empty if unknown, or if no node has several ranks.
         self.neighbours: tuple[int, ...] = ()
         self._mesh: Mesh | None = None
@@ -143,7 +144,8 @@ class Nodes:
             lead_of = [leads[other.node] for other in places]
             if plan.needs_probe([*nodes.values()]):
                 return {"leads": lead_of, "up": {key: it.put() for key, it in probes.items()}}
-            return {"leads": lead_of, "plan": choose([{}] * group.size)}
+            is_one = len({(other.node, other.agent_dir) for other in places}) == 1 < group.size
+            return {"leads": lead_of, "plan": choose([{}] * group.size), "is_one_node": is_one}
 
         def look() -> dict[str, Any]:
             if not self._leads:
@@ -176,6 +178,7 @@ class Nodes:
         try:
             decision = group.decide(lambda: dataclasses.asdict(place), gather, seconds)
             self._leads = self._rank in decision["leads"]
+            self._is_one_node = decision.get("is_one_node", False)
             self.neighbours = _neighbours(self._rank, decision["leads"])
             return Plan(**(decision.get("plan") or group.decide(look, choose, seconds)))
         finally:
@@ -188,6 +191,10 @@ class Nodes:
         Raises:
             TierkeepError: the job cannot save on these nodes.
         """
+        path, given = self._carry_out()
+        return path, {**given, "is_one_node": True} if self._is_one_node else given
+
+    def _carry_out(self) -> tuple[str, dict[str, Any]]:
         self._claim_folder()
         if self._has_nothing_to_do():
             return self._path, self._given
