@@ -11,6 +11,11 @@ def nearest(path: Path) -> Path:
     return next(folder for folder in (path, *path.parents) if os.path.isdir(folder))
 
 
+def has_steps(ram_dir: str | bytes) -> bool:
+    """Whether a run's directory in the RAM tier has a file of some step."""
+    return any(Path(os.fsdecode(ram_dir)).glob("[0-9]*/*/*"))
+
+
 def read(path: Path) -> str | None:
     """The text of a file, if it can be read."""
     try:

@@ -264,7 +264,7 @@ class Nodes:
         if self.may_refuse or self._requested_agent == "job" or has_work:
             return False
         place = Place.look(self._path, {**self._given, "agent": "off"}, None)
-        if place.needs_bucket:
+        if place.needs_bucket or place.needs_ram:
             return False
         had_agents = place.folder_id or os.path.isdir(place.agent_dir)
         return not (had_agents or last_nodes.exists(place.path) or _is_staged(place))
@@ -425,7 +425,8 @@ class Nodes:
             return
         if self._mesh is None or self._plan.is_shared:
             last_nodes.forget(self._path)
-        elif is_local_folder(self._path) or len(self._mesh.nodes) > 1:
+        # A full disk takes no mark, and the next start would take it for another disk.
+        elif len(self._mesh.nodes) > 1 or (is_local_folder(self._path) and self._look().folder_id):
             hosts = {node["folder_id"]: node["host"] for node in self._mesh.nodes}
             last_nodes.remember(self._path, hosts)
 

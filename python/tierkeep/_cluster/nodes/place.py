@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from tierkeep._base._files import nearest, read, replace
+from tierkeep._base._files import has_steps, nearest, read, replace
 from tierkeep._base.settings._address import is_url
-from tierkeep._tierkeep import agent_peers, folder_of, node_facts, settings_for
+from tierkeep._tierkeep import agent_peers, folder_of, is_local_folder, node_facts, settings_for
 
 #: "lone" and "mesh" are installed agents, without and with gossip. "unknown" is one that is named
 #: but not there yet, or refuses this rank. "job": the user wants the job's own.
@@ -40,6 +40,8 @@ class Place:
     is_writable: bool
     #: The disk is read-only or failing, and the bucket can take its place.
     needs_bucket: bool
+    #: The disk is full, and RAM has steps. Only an agent can record a start without the disk.
+    needs_ram: bool
     wants_replicas: bool
     #: The user has set `replicas=0`.
     declines_replicas: bool
@@ -79,6 +81,9 @@ class Place:
             needs_bucket="object" in settings
             and not is_url(path)
             and _is_broken(Path(facts["home"])),
+            needs_ram=not is_url(path)
+            and has_steps(settings["ram_dir"])
+            and _is_full(Path(facts["home"])),
             wants_replicas=bool(settings["replicas"]) or settings["redundancy"] != "copies",
             declines_replicas=settings["replicas"] == 0,
             agent=kind,
@@ -118,6 +123,17 @@ def _is_unreadable(file: Path) -> bool:
         file.read_bytes()
     except OSError as error:
         return error.errno == errno.EIO
+    return False
+
+
+def _is_full(home: Path) -> bool:
+    try:
+        with tempfile.TemporaryFile(dir=home, buffering=0) as file:
+            file.write(bytes(4096))
+            if not is_local_folder(home):
+                os.fsync(file.fileno())  # A file server refuses the bytes only now.
+    except OSError as error:
+        return error.errno in (errno.ENOSPC, errno.EDQUOT)
     return False
 
 

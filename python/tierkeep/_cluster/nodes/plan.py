@@ -86,6 +86,8 @@ def choose(nodes: list[Node], is_staged: bool) -> Plan:
         why = 'agent="job" asks for them'
     elif broken := [node for node in nodes if node.place.needs_bucket]:
         why = f"the disk of {_hosts(broken)} has failed"
+    elif len(nodes) == 1 and first.needs_ram:
+        why = f"the disk of {first.host} is full"
     elif len(nodes) > 1 and all(_may_get_agents(node.place, first) for node in nodes):
         return Plan("own_agents", is_shared=True, is_optional=True)
     elif any(node.place.folder_id and not node.place.is_marked_as_shared for node in nodes):
