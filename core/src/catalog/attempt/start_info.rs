@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Attempts, Lineage, Parent, read, retention::RecordedRules};
+use super::{AttemptRecord, Attempts, Lineage, Parent, read, retention::RecordedRules};
 use crate::{
     config::job::JobNames,
     error::{Error, Result},
@@ -98,10 +98,7 @@ impl StartInfo {
 impl Attempts {
     /// Attempts that have each taken the newest step in reach.
     #[cfg(test)]
-    pub(crate) fn of_plain_starts(
-        mut records: Vec<super::AttemptRecord>,
-        joined: Vec<u32>,
-    ) -> Self {
+    pub(crate) fn of_plain_starts(mut records: Vec<AttemptRecord>, joined: Vec<u32>) -> Self {
         for record in &mut records {
             record.start = Some(StartInfo { took_newest: true, ..StartInfo::default() });
         }
@@ -166,6 +163,17 @@ impl Attempts {
     /// Whether the first start has taken the run for a new one, because the bucket did not answer.
     pub(crate) fn began_without_bucket(&self) -> bool {
         self.starts().next().is_some_and(|(first, info)| first.number == 1 && info.without_bucket)
+    }
+
+    /// These attempts without those that the leader of `own` did not know. A node may still have the record of
+    /// a start that has saved nothing, and whose number the run has used again elsewhere.
+    pub(crate) fn known_to(self, own: &AttemptRecord) -> Self {
+        let Some(info) = own.start.as_ref().filter(|info| !info.knew.is_empty()) else {
+            return self;
+        };
+        let is_unknown = |it: &AttemptRef| *it != own.attempt && !info.knew.contains(it);
+        let unknown = self.newest_first().filter(is_unknown).collect();
+        self.without(&unknown)
     }
 
     /// Whether the bucket has given another start the number of an attempt that began without it.

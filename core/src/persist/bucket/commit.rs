@@ -61,7 +61,10 @@ impl BucketLane {
         if let Some(records) = &locked(&self.state).records {
             return Ok(records.clone());
         }
-        let records = Attempts::load(&[&*self.context.disk, &*self.context.ram])?;
+        let mut records = Attempts::load(&[&*self.context.disk, &*self.context.ram])?;
+        if !self.context.config.leads() {
+            records = records.known_to(&self.context.record);
+        }
         locked(&self.state).records = Some(records.clone());
         Ok(records)
     }
