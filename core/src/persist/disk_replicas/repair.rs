@@ -45,6 +45,9 @@ use crate::{
 /// A peer that is away for a shorter time may be restarting.
 const REPAIR_AFTER: Duration = Duration::from_secs(10);
 
+/// Until then, a live peer whose answer was lost is asked again after this time, because all repairs wait for it.
+const ASK_AGAIN: Duration = Duration::from_secs(2);
+
 /// A node without ranks keeps its replicas for so long after the run's folder was deleted on the job's nodes.
 const DELETE_AFTER: Duration = Duration::from_secs(60);
 
@@ -131,6 +134,12 @@ impl Repair {
         let now = *state.active_at.insert(SystemClock.monotonic());
         let due = if is_urgent { Duration::ZERO } else { now + PAUSE.min };
         (state.due, state.pause) = (state.due.min(due), Duration::ZERO);
+    }
+
+    fn ask_again(&self) {
+        let mut state = locked(&self.0);
+        let due = state.due.min(SystemClock.monotonic() + ASK_AGAIN);
+        (state.due, state.pause) = (due, Duration::ZERO);
     }
 
     /// Notes that the copies of `node` do not count. True if that has been so for `grace`.
@@ -240,6 +249,7 @@ impl<'a> Check<'a> {
         let is_staying = members.staying.contains(&node);
         locked(&run.repair.0).watched.insert(node.clone(), (is_alive, is_staying));
         let mut grace = REPAIR_AFTER;
+        let mut has_failed = false;
         if is_alive && !self.answers.contains_key(&node) {
             match exchange(run, &node, request) {
                 Ok(Reply::Summary(theirs, _)) => drop(self.answers.insert(node.clone(), *theirs)),
@@ -249,7 +259,8 @@ impl<'a> Check<'a> {
                 }
                 Ok(Reply::SharedFolder) => {}
                 Err(e) => {
-                    tracing::debug!("could not compare disk replicas with {node}: {}", e.chain())
+                    tracing::debug!("could not compare disk replicas with {node}: {}", e.chain());
+                    has_failed = true;
                 }
             }
         }
@@ -257,6 +268,9 @@ impl<'a> Check<'a> {
             locked(&run.repair.0).away.remove(&node);
         } else if !run.repair.is_lost(&node, grace) {
             self.waits = true;
+            if has_failed {
+                run.repair.ask_again();
+            }
         }
     }
 
