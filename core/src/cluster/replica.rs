@@ -72,6 +72,8 @@ pub(crate) struct ReplicaStore {
     fetched_from: Mutex<Option<String>>,
     /// The replicas that stay only while memory is plentiful.
     spare: Mutex<Vec<CheckpointKey>>,
+    /// The checkpoint for which an offer is taking a slot now.
+    offered: Mutex<Option<CheckpointKey>>,
 }
 
 /// The answer to an offer.
@@ -98,7 +100,7 @@ impl ReplicaStore {
         let over = Mutex::default();
         let owner = Mutex::default();
         let noted = Mutex::default();
-        let (arriving, fetched_from, spare) = Default::default();
+        let (arriving, fetched_from, spare, offered) = Default::default();
         Ok(Self {
             pool,
             ram,
@@ -112,6 +114,7 @@ impl ReplicaStore {
             arriving,
             fetched_from,
             spare,
+            offered,
         })
     }
 
@@ -252,7 +255,10 @@ impl ReplicaStore {
         let mut staying = self.pool.holds();
         staying.retain(|old| !has_one_slot && keep.is_some_and(|it| it.needed.contains(old)));
         let extra = SPARE_MAX.min(spare.len() + staying.len().saturating_sub(1));
-        let Some(filling) = self.acquire(len, &may_go, (spare, extra), promised)? else {
+        *locked(&self.offered) = Some(key.clone());
+        let filling = self.acquire(len, &may_go, (spare, extra), promised);
+        *locked(&self.offered) = None;
+        let Some(filling) = filling? else {
             let why = format!("both RAM buffers for the replicas of {} are in use", self.rank);
             return Err(Error::unavailable(why));
         };
@@ -262,6 +268,11 @@ impl ReplicaStore {
         arriving.push(Arc::downgrade(&incoming));
         drop(arriving);
         Ok(OfferResult::Wanted(incoming))
+    }
+
+    /// The checkpoint for which an offer needs memory at this moment.
+    pub(crate) fn offered(&self) -> Option<CheckpointKey> {
+        locked(&self.offered).clone()
     }
 
     /// Takes a slot of a replica that `may_go`. It spares the oldest ones of `spare` if `extra` slots fit.

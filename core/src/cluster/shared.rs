@@ -79,8 +79,8 @@ pub(crate) struct LocalSavers {
     pub(crate) nodes: OnceLock<BTreeMap<String, JobNode>>,
     /// The last checkpoint whose parity this node has made, with its digest.
     pub(crate) parity: Mutex<Option<(CheckpointKey, String)>>,
-    /// The bytes of RAM that other nodes have for the run, as far as they were asked.
-    pub(crate) rooms: Mutex<HashMap<String, u64>>,
+    /// The least RAM that each node has reported for the run, and the step for which it was last asked.
+    pub(crate) rooms: Mutex<HashMap<String, (u64, Option<u64>)>>,
     /// The sizes of their shards.
     pub(crate) sizes: Mutex<ShardSizes>,
     /// It was logged that the replicas go to nearer nodes for lack of room.

@@ -106,6 +106,8 @@ struct ReplicaProgress {
     refusal: Option<last_copy::Refusal>,
     /// Since when a holder of `complete` is known to be lost.
     below: Option<Duration>,
+    /// A holder has freed its replica of the resumed step, as it does for the slots of its own ranks.
+    is_parent_evicted: bool,
     /// A save waits for the only slot, which holds this step.
     wanted: Option<u64>,
     /// It was logged that the job has given up its optional replicas.
@@ -398,7 +400,7 @@ impl PeerLane {
         let mut refused: BTreeSet<String> = BTreeSet::new();
         let mut trouble: Vec<(String, Error)> = Vec::new();
         let patience = Deadline::after(&*self.context.clock, PATIENCE);
-        let first = self.holders_with_room(manifest.payload.length);
+        let first = self.holders_with_room(key.step.0, manifest.payload.length);
         loop {
             let held: Vec<String> = receipts.iter().map(|r| r.node.clone()).collect();
             let wanted = self.replicas - held.len();

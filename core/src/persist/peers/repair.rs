@@ -1,5 +1,6 @@
 //! Repairs replicas while the training runs. If a node that holds the newest step is lost or is being
-//! drained, another node gets a replica, without waiting for the next step.
+//! drained, another node gets a replica, without waiting for the next step. So does the resumed step if a
+//! holder has evicted it, because the first save may be far away.
 //!
 //! # Invariants
 //!
@@ -34,6 +35,7 @@ impl PeerLane {
             (complete.map(|key| key.step.0), receipts.cloned().collect::<Vec<_>>())
         };
         let Some(step) = complete else { return Ok(false) };
+        let is_parent = self.context.is_parent(step);
         let members = self.peers.members();
         let holders: BTreeSet<&String> = receipts.iter().map(|receipt| &receipt.node).collect();
         let others = members.staying.iter().any(|node| !holders.contains(node));
@@ -44,18 +46,19 @@ impl PeerLane {
         let now = self.context.clock.monotonic();
         {
             let mut state = locked(&self.state);
-            if holders.into_iter().all(is_safe) {
+            let is_evicted = std::mem::take(&mut state.is_parent_evicted) && is_parent;
+            if holders.into_iter().all(is_safe) && !is_evicted {
                 state.below = None;
                 return Ok(false);
             }
             let since = *state.below.get_or_insert(now);
-            if now.saturating_sub(since) < REPAIR_AFTER {
+            if now.saturating_sub(since) < REPAIR_AFTER && !is_evicted {
                 return Ok(false);
             }
             state.below = Some(now);
         }
         let key = self.context.key_of(step);
-        if !self.context.is_parent(step) && self.shards.get(step).is_none() {
+        if !is_parent && self.shards.get(step).is_none() {
             return Ok(false);
         }
         let deadline = Deadline::after(&*self.context.clock, REPAIR_WITHIN);

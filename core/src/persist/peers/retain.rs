@@ -36,6 +36,7 @@ impl PeerLane {
         let rank = self.context.config.rank;
         let topic = format!("confirm {key} in {}", self.context.record.attempt);
         let company = BatchWait { count: Arc::strong_count(&self.node), within: TOGETHER_WITHIN };
+        let is_parent = self.context.is_parent(key.step.0);
         let has = |receipt: &&PeerReceipt| {
             let key = Some(wire_key(key));
             let store = receipt.store.clone();
@@ -47,6 +48,7 @@ impl PeerLane {
             );
             let result = asked.inspect_err(|e| {
                 tracing::info!("{} does not confirm its replica: {}", receipt.node, e.chain());
+                locked(&self.state).is_parent_evicted |= is_parent && e.is_not_found();
             });
             result.is_ok()
         };

@@ -5,7 +5,8 @@
 //!
 //! - The usual placement holds unless a node reports that its budget is too small for it.
 //! - All nodes of a group ask the same nodes and compute the same need, so they agree without a message.
-//! - A node is asked only until it has answered once.
+//! - A crowded node is asked again for each step, because another job may have started there. Its smallest
+//!   answer counts, so the replicas do not move back while that job restarts.
 
 use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 
@@ -121,7 +122,7 @@ impl PeerLane {
 
     fn lack_on(&self, node: &str, state: u64, held: u64) -> Option<String> {
         let own = state.saturating_mul(self.context.config.slots as u64);
-        let room = self.room_of(node).filter(|room| *room < own.saturating_add(held))?;
+        let room = self.room_of(node, None).filter(|room| *room < own.saturating_add(held))?;
         let [own, held, room] = [own, held, room].map(human);
         Some(format!(
             "node {node} needs {own} for its slots and {held} for other nodes, but has {room}"
@@ -133,7 +134,7 @@ impl PeerLane {
     }
 
     /// The nodes to ask first for the replicas of a shard of `bytes`. Empty if the usual placement fits.
-    pub(super) fn holders_with_room(&self, bytes: u64) -> Vec<String> {
+    pub(super) fn holders_with_room(&self, step: u64, bytes: u64) -> Vec<String> {
         let even = self.peers.members().even_placement(self.replicas);
         let Some(even) = even.filter(|_| self.context.decisions.is_spread()) else {
             return Vec::new();
@@ -142,7 +143,8 @@ impl PeerLane {
             let held: usize = senders.iter().map(|node| self.ranks_on(node)).sum();
             let shards =
                 self.context.config.slots * self.ranks_on(holder) + self.replica_slots() * held;
-            self.room_of(holder).is_some_and(|room| room < bytes.saturating_mul(shards as u64))
+            self.room_of(holder, Some(step))
+                .is_some_and(|room| room < bytes.saturating_mul(shards as u64))
         };
         let Some((small, senders)) = even.crowded.iter().find(lacks_room) else {
             return Vec::new();
@@ -169,16 +171,16 @@ impl PeerLane {
         nodes.get(node).and_then(|at| numbers(&at.ranks).ok()).map_or(0, |ranks| ranks.len())
     }
 
-    fn room_of(&self, node: &str) -> Option<u64> {
+    fn room_of(&self, node: &str, step: Option<u64>) -> Option<u64> {
         let mut rooms = locked(&self.node.rooms);
-        if !rooms.contains_key(node) {
-            let ask = Ask::Room(Room {});
-            let Ok(Answer::Bytes(room)) = self.peers.ask_within(node, ask, ANSWER_WITHIN) else {
-                return None;
-            };
-            rooms.insert(node.into(), room);
+        if rooms.get(node).is_none_or(|(_, asked)| *asked < step)
+            && let Ok(Answer::Bytes(room)) =
+                self.peers.ask_within(node, Ask::Room(Room {}), ANSWER_WITHIN)
+        {
+            let least = rooms.get(node).map_or(room, |(before, _)| room.min(*before));
+            rooms.insert(node.into(), (least, step));
         }
-        rooms.get(node).copied()
+        rooms.get(node).map(|(room, _)| *room)
     }
 }
 

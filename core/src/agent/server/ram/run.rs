@@ -6,6 +6,7 @@
 //!   those that nobody owns, are given to a store first. Those of a trainer without an agent are left alone.
 //! - A session whose trainer is gone keeps its newest step until that is on disk, and writes it there now.
 //! - While a rank of this node restores, the shards that it may read stay.
+//! - An acknowledged replica makes no room for another one of the same step, which can go to another node.
 
 use std::{fmt, sync::Arc};
 
@@ -145,6 +146,8 @@ impl RunMemory {
             self.sessions().into_iter().partition(|hosted| hosted.trainer().is_some());
         let mut stores = replicas.adopt_stores(&self.location, !live.is_empty())?;
         let is_own = requester.is_some_and(|requester| requester.run == self.key);
+        let is_for_replica = requester.is_some_and(|requester| !requester.is_session);
+        let offered = Vec::from_iter(stores.iter().filter_map(|(_, store)| store.offered()));
         // A live job's replicas need no question to other nodes, unless some may give way to the job itself.
         let is_current = |owner: &ReplicaOwner| owner.attempt >= number;
         stores.retain(|(_, store)| {
@@ -215,10 +218,11 @@ impl RunMemory {
                     key.attempt.number >= number && evidence.history.replaces(&key).is_none();
                 let is_parent = parent.as_ref() == Some(&key);
                 let is_needed = is_read && is_parent;
-                if is_needed && requester.is_some_and(|requester| !requester.is_session) {
+                if is_needed && is_for_replica {
                     found.awaits = Some(number); // A replica waits for the end of the restore.
                 }
-                if (is_own && is_newest) || is_needed {
+                let is_same_step = is_live && is_for_replica && offered.contains(&key);
+                if (is_own && is_newest) || is_needed || is_same_step {
                     continue;
                 }
                 let protects = is_protection && evidence.history.relies_on(&key);
