@@ -68,7 +68,7 @@ impl Fault {
 const YEAR: usize = 365 * 24 * 3600;
 
 /// A file that fills a node's RAM budget.
-const BALLAST: &str = "ballast";
+pub const BALLAST: &str = "ballast";
 
 impl Trial {
     pub fn strike(&mut self, fault: Fault) {

@@ -1,18 +1,19 @@
 //! Scripted tests for violations that seeds have found, and that need the simulation's disks, processes or
 //! bucket. The others are in `peers/found_by_seeds.rs`.
 
-use std::time::Duration;
+use std::{fs::File, time::Duration};
 
 use tierkeep::{Target, config::redundancy::Redundancy, ids::Rank, persist::save::Level};
 
 use crate::{
     claims,
-    cluster::{Cluster, NEVER},
+    cluster::{Cluster, GOSSIP, NEVER},
     dice::Dice,
+    faults::BALLAST,
     job::{self, Outcome},
     os::{self, disk},
     requeue, seeds,
-    setup::{Keep, Setup},
+    setup::{Keep, LARGE_SHARD, Setup},
     trial::{self, PROTECT_WITHIN, REPAIR_WITHIN, Trial},
 };
 
@@ -275,5 +276,143 @@ fn clean_end_keeps_the_slot_of_a_shard_that_its_own_disk_has_refused() {
         trial.run.close()?;
         trial.lose(1);
         trial.restart()
+    });
+}
+
+/// A request for disk replicas waits for the lost node, and goes on to the others after the run was deleted.
+#[test]
+fn deleted_run_leaves_ram_although_a_request_has_waited_for_a_lost_node() {
+    seeds::check(1, 1, |cluster, seed| {
+        let setup = Setup { idle: Duration::from_secs(4), disk_every: 1001, ..plain_setup(3) };
+        let mut trial = start(cluster, seed, setup)?;
+        trial.rest(PROTECT_WITHIN)?;
+        trial.run.close()?;
+        trial.lose(0);
+        os::sleep(Duration::from_secs(1));
+        trial.restart()?;
+        trial.rest(PROTECT_WITHIN)?;
+        trial.run.save_to_peers()?;
+        trial.run.close()?;
+        trial.delete_run();
+        trial.check_memory_comes_back()
+    });
+}
+
+/// The second run has deleted its last acknowledged step, so only the step that the error names is left.
+#[test]
+fn job_that_started_over_on_other_nodes_resumes_from_the_step_that_its_refusal_names() {
+    seeds::check(1, 1, |cluster, seed| {
+        let mut trial = start(cluster, seed, plain_setup(2))?;
+        for node in 0..2 {
+            trial.power_off(node);
+            trial.away.insert(node);
+        }
+        trial.run.nodes = vec![trial.add_node(), trial.add_node(), trial.add_node()];
+        os::sleep(GOSSIP);
+        trial.restart()?;
+        assert_eq!(trial.run.oracle.head(), 0);
+        trial.run.save_to_peers()?;
+        for _ in 0..3 {
+            trial.run.save(Level::Staged)?;
+            os::sleep(GOSSIP);
+        }
+        let newest = trial.run.oracle.head();
+        trial.run.job.kill();
+        trial.restart()?;
+        assert_eq!(trial.run.oracle.head(), newest);
+        Ok(())
+    });
+}
+
+/// After a power cut, all ranks send the resumed step again. One node has no room at first, and all others
+/// have room only for their share.
+fn resume_beside_a_full_node(cluster: &'static Cluster, seed: u64, setup: Setup) -> Outcome<()> {
+    let mut trial = start(cluster, seed, Setup { is_ram_tight: true, ..setup.with_one_slot() })?;
+    (0..setup.nodes).for_each(|node| trial.power_off(node));
+    (0..setup.nodes).for_each(|node| cluster.start_agent(node));
+    File::create(cluster.ram(1).join(BALLAST)).unwrap().set_len(LARGE_SHARD as u64).unwrap();
+    os::sleep(GOSSIP);
+    trial.restart()?;
+    os::sleep(Duration::from_secs(1));
+    trial.clear_faults();
+    trial.rest(PROTECT_WITHIN)
+}
+
+#[test]
+fn replica_of_the_resumed_step_evicts_no_other_replica_of_that_step() {
+    seeds::check(1, 1, |cluster, seed| resume_beside_a_full_node(cluster, seed, plain_setup(4)));
+}
+
+#[test]
+fn resumed_step_gets_both_its_replicas_although_a_node_is_full_at_first() {
+    seeds::check(1, 1, |cluster, seed| {
+        let setup = Setup { ranks_a_node: 2, replicas: 2, ..plain_setup(4) };
+        resume_beside_a_full_node(cluster, seed, setup)
+    });
+}
+
+/// A second job fills its slots on the same nodes between the start of a job and its first save. If node 0 is in
+/// another `rack` than 0, the usual placement would send all replicas there.
+fn start_two_jobs(cluster: &'static Cluster, setup: Setup, rack: usize) -> Outcome<Trial> {
+    let setup = Setup { is_ram_tight: true, has_neighbor: true, ..setup };
+    let mut trial = trial::prepare_with(cluster, Dice::new(1), setup);
+    cluster.state().machines[0].rack = rack;
+    os::sleep(GOSSIP);
+    trial.restart()?;
+    trial.begin_run("neighbor")?;
+    trial.switch_to(0);
+    Ok(trial)
+}
+
+#[test]
+fn replicas_avoid_a_crowded_node_whose_room_a_later_job_has_taken() {
+    seeds::check(1, 1, |cluster, _| {
+        let mut trial = start_two_jobs(cluster, plain_setup(3), 1)?;
+        (0..2).try_for_each(|_| trial.run.save_to_all_tiers())
+    });
+}
+
+/// The new agent asks for the room of the crowded node after the second job has started, and the others before.
+#[test]
+fn nodes_agree_on_the_placement_although_they_first_asked_for_room_at_different_times() {
+    seeds::check_from(2, 1, 1, |cluster, _| {
+        let mut trial = start_two_jobs(cluster, plain_setup(4).with_one_slot(), 1)?;
+        trial.run.is_disturbed = true;
+        cluster.kill_agent(3);
+        cluster.start_agent(3);
+        os::sleep(2 * GOSSIP);
+        assert!(trial.run.save(Level::Peer)?);
+        Ok(())
+    });
+}
+
+#[test]
+fn two_jobs_with_two_replicas_fit_into_the_documented_ram() {
+    seeds::check(1, 1, |cluster, _| {
+        let setup = Setup { ranks_a_node: 2, replicas: 2, ..plain_setup(4) };
+        let mut trial = start_two_jobs(cluster, setup, 0)?;
+        (0..2).try_for_each(|_| trial.run.save_to_all_tiers())
+    });
+}
+
+#[test]
+fn rank_is_not_stopped_by_the_record_of_a_start_that_its_leader_never_knew() {
+    seeds::check(1, 1, requeue::rivals::join_with_the_record_of_a_rival);
+}
+
+/// The network fails for two seconds, around the first regular check after a step has got no disk replica.
+#[test]
+fn lost_answer_of_a_live_peer_delays_the_repair_of_a_disk_replica_only_briefly() {
+    seeds::check(1, 1, |cluster, seed| {
+        let mut trial = start(cluster, seed, plain_setup(2))?;
+        disk::set_health(0, disk::Health::Full);
+        assert!(trial.run.save(Level::Disk)?);
+        os::sleep(Duration::from_secs(4));
+        cluster.state().weather.losses = 1000;
+        os::sleep(Duration::from_secs(2));
+        trial.clear_faults();
+        trial.rest(PROTECT_WITHIN)?;
+        assert_eq!(trial.run.oracle.on_two_disks(), [trial.run.oracle.head()]);
+        Ok(())
     });
 }

@@ -260,6 +260,14 @@ impl Oracle {
         self.may_have_two_histories.then(|| self.number(self.floor(away)))
     }
 
+    /// The steps that continue the step `number`, newest first.
+    pub fn later_than(&self, number: u64) -> Vec<u64> {
+        let is_later = |step: &usize| {
+            self.history(Some(*step))[1..].iter().any(|older| self.steps[*older].number == number)
+        };
+        (0..self.steps.len()).rev().filter(is_later).map(|step| self.steps[step].number).collect()
+    }
+
     /// The steps that must be on two disks now, and that retention cannot have deleted.
     pub fn on_two_disks(&self) -> Vec<u64> {
         let history = self.history(self.head).into_iter();

@@ -189,7 +189,15 @@ impl Run {
                     permission = Permission::Fresh;
                     continue;
                 }
-                Some(step) if step > 0 => return self.roll_back(number, step).map(|()| true),
+                Some(floor) if floor > 0 => {
+                    // Retention may have deleted `floor` for the later step that the error names.
+                    let mut later = self.oracle.later_than(floor).into_iter();
+                    let named = later.find(|step| error.contains(&format!("with step {step} ")));
+                    if named.is_none_or(|step| self.roll_back(number, step).is_err()) {
+                        self.roll_back(number, floor)?;
+                    }
+                    return Ok(true);
+                }
                 _ => {}
             }
             if !self.oracle.may_refuse(permission, &away) {

@@ -17,8 +17,9 @@ pub const PEER_WAIT: Duration = Duration::from_secs(15);
 pub const KEEP_EVERY: u64 = 3;
 
 /// A shard if RAM is tight. Each record takes a page, so it must be much larger than that.
-const LARGE_SHARD: usize = 256 << 10;
+pub const LARGE_SHARD: usize = 256 << 10;
 pub const SMALL_SHARD: usize = 4000;
+const PAGE: usize = 4096;
 
 /// Which steps must stay on disk whatever their age.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,7 +110,7 @@ impl Setup {
         self.replicas.min(1)
     }
 
-    /// The formula of docs/sizing.md for each job that runs, and less than one more shard for records.
+    /// The formula of docs/sizing.md for each job that runs, and room for records but not for one more shard.
     pub fn ram_bytes_max(&self) -> u64 {
         if !self.is_ram_tight {
             return 64 << 20;
@@ -120,7 +121,9 @@ impl Setup {
         let is_uneven = self.replicas > 0 && self.has_stale_node;
         let shards = self.ranks_a_node * (shards + if is_uneven { 2 } else { 0 });
         let jobs = 1 + usize::from(self.has_neighbor);
-        (jobs * shards * LARGE_SHARD + LARGE_SHARD / 8 * 7) as u64
+        // A shard has a page for its header and one for its manifest, and a run has a dozen small records.
+        let records = jobs * (2 * shards + 16) * PAGE;
+        (jobs * shards * LARGE_SHARD + records.max(LARGE_SHARD / 8 * 7)) as u64
     }
 
     /// A job on so many nodes. No rank runs yet.

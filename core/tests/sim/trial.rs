@@ -165,12 +165,12 @@ impl Trial {
         Ok(())
     }
 
-    fn switch_to(&mut self, other: usize) {
+    pub fn switch_to(&mut self, other: usize) {
         mem::swap(&mut self.run, &mut self.others[other]);
     }
 
     /// Starts a new run on any nodes, and fills its slots. The story is about that run from now on.
-    fn begin_run(&mut self, name: &str) -> Outcome<()> {
+    pub fn begin_run(&mut self, name: &str) -> Outcome<()> {
         let count = self.any_size();
         let mut run = Run::new(self.cluster, self.setup, name, self.any_nodes(count));
         run.is_disturbed = true;
@@ -528,7 +528,7 @@ impl Trial {
         self.check_memory_comes_back()
     }
 
-    fn delete_run(&mut self) {
+    pub fn delete_run(&mut self) {
         os::sleep(SAVE_WAIT); // The agents write the last step after the job has closed.
         note!("{} is deleted", self.run.name);
         for node in self.cluster.running() {

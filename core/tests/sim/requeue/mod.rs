@@ -5,6 +5,7 @@ mod ledger;
 pub mod one_more_tier;
 mod policy;
 pub mod retention;
+pub mod rivals;
 mod scheduler;
 mod setup;
 pub mod slow_disk;
