@@ -351,8 +351,8 @@ fn resumed_step_gets_both_its_replicas_although_a_node_is_full_at_first() {
     });
 }
 
-/// A second job fills its slots on the same nodes between the start of a job and its first save. If node 0 is in
-/// another `rack` than 0, the usual placement would send all replicas there.
+/// A second job fills its slots on the same nodes between the start of a job and its first save. If node 0
+/// is in another `rack` than 0, the usual placement would send all replicas there.
 fn start_two_jobs(cluster: &'static Cluster, setup: Setup, rack: usize) -> Outcome<Trial> {
     let setup = Setup { is_ram_tight: true, has_neighbor: true, ..setup };
     let mut trial = trial::prepare_with(cluster, Dice::new(1), setup);
@@ -372,7 +372,7 @@ fn replicas_avoid_a_crowded_node_whose_room_a_later_job_has_taken() {
     });
 }
 
-/// The new agent asks for the room of the crowded node after the second job has started, and the others before.
+/// The new agent asks for the crowded node's room after the second job has started, and the others before.
 #[test]
 fn nodes_agree_on_the_placement_although_they_first_asked_for_room_at_different_times() {
     seeds::check_from(2, 1, 1, |cluster, _| {

@@ -165,8 +165,8 @@ impl Attempts {
         self.starts().next().is_some_and(|(first, info)| first.number == 1 && info.without_bucket)
     }
 
-    /// These attempts without those that the leader of `own` did not know. A node may still have the record of
-    /// a start that has saved nothing, and whose number the run has used again elsewhere.
+    /// These attempts without those that the leader of `own` did not know. A node may still have the record
+    /// of a start that has saved nothing, and whose number the run has used again elsewhere.
     pub(crate) fn known_to(self, own: &AttemptRecord) -> Self {
         let Some(info) = own.start.as_ref().filter(|info| !info.knew.is_empty()) else {
             return self;

@@ -45,7 +45,7 @@ use crate::{
 /// A peer that is away for a shorter time may be restarting.
 const REPAIR_AFTER: Duration = Duration::from_secs(10);
 
-/// Until then, a live peer whose answer was lost is asked again after this time, because all repairs wait for it.
+/// Until then, a live peer whose answer was lost is asked again after this time. Repairs wait for it.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 
 /// A node without ranks keeps its replicas for so long after the run's folder was deleted on the job's nodes.

@@ -15,8 +15,8 @@ use crate::{
     run::SAVE_WITHIN,
 };
 
-/// Node 1 keeps the record of a start that the bucket has never seen, and that has saved nothing. Then it runs
-/// rank 1 of a job whose leader knows the bucket's start with that number.
+/// Node 1 keeps the record of a start that the bucket has never seen, and that has saved nothing. Then it
+/// runs rank 1 of a job whose leader knows the bucket's start with that number.
 pub fn join_with_the_record_of_a_rival(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let setup = Setup { agents: Agents::OfJob(RUN), cluster_size: 4, ..Setup::on_local_disks(2) };
     let mut trial = Trial::new(cluster, Dice::new(seed), setup);
