@@ -62,7 +62,7 @@ pub(crate) struct Run {
     #[arg(long, requires = "folder")]
     #[arg(conflicts_with_all = ["done", "latest", "one_marker", "one_writer", "own_files"])]
     pub(crate) replicator: bool,
-    /// Restart a failed command up to this many times
+    /// Restart a failed command up to this many times. All nodes restart together, and none after a stop
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) restarts: u32,
     /// Kill the command if no training step has ended for this long. You cannot use this flag with --folder

@@ -6,7 +6,7 @@
 //!
 //! - The exit code is 0 only if a trainer has finished with the callback, none has trained without, and
 //!   the copy of the results has not failed.
-//! - This process is no rank, and knows no other node.
+//! - This process is no rank. It needs the other nodes only for `--restarts` (`other_nodes`).
 //! - However the command has ended, this process exits only after the newest step is stored. A restart never
 //!   waits for that.
 
@@ -37,7 +37,9 @@ use super::{
     last_copies::LastCopies,
     last_model::Export,
     messages::{At, Result, error, warn},
+    other_nodes::OtherNodes,
     rank,
+    restarts::{Agreement, Own, with_restarts},
     results::Results,
 };
 use crate::{
@@ -48,37 +50,44 @@ use crate::{
 /// How long a command may load its model and data without a warning, in units of `--warn-after`.
 const LOADING: u32 = 15;
 const PAUSE: Duration = Duration::from_millis(50);
+/// How long a command may take to end after one on another node has failed. Its step cannot finish, so it
+/// has nothing to save.
+const GRACE: Duration = Duration::from_secs(5);
 const ADVICE: &str = "tierkeep attaches to Trainer.train of Transformers, Trainer.fit of Lightning, the \
     trainer of Megatron-LM, and the checkpoint managers of torchtitan and Orbax, in processes on this node \
     that inherit PYTHONPATH. For any other command, pass --folder with the folder of its checkpoints";
 
 pub(crate) fn run_attached(cli: &Cli, args: &Run, export: Export) -> Result<i32> {
     let job = &args.job;
-    if job.nodes.is_some() || job.node_rank.is_some() || job.coordinator.is_some() {
-        let why = "--nodes, --node-rank and --coordinator need --folder";
-        return Err(Failure::own(USAGE, why, "leave them out: the trainer knows its ranks"));
-    }
     let config = rank::configure_run(cli, args)?;
     let hint = "use the command from `pip install tierkeep`, or pass --folder";
     let why = "run without --folder needs the `tierkeep` command of the Python package";
     let startup = job.startup.as_ref().ok_or_else(|| Failure::own(USAGE, why, hint))?;
     child::handle_signals();
     let mut last_copies = LastCopies::default();
-    let ended = child::with_restarts(args.restarts, |restarts| {
+    let mut nodes = OtherNodes::new(args, &config);
+    let ended = with_restarts(args.restarts, |restarts| {
+        nodes.meet();
         let tag = Id::random()?.to_string();
         let reports = Reports::create(&tag)?;
         let mut results = Results::new(&config, export);
         let variables =
             variables(cli, args, &config, (startup, &reports.dir), args.restarts - restarts);
         let child = Child::start(&args.command, &variables, &tag, Orphans::AfterFailureOrStop)?;
-        let code = watch(args, (&child, &tag), &reports, &mut results);
+        let agreement = Agreement::new(&tag, restarts < args.restarts, GRACE);
+        let (code, is_restarted) = std::thread::scope(|scope| {
+            // Storing results may take minutes, and the other nodes expect an answer meanwhile.
+            let watched = scope.spawn(|| watch(args, (&child, &tag), &reports, agreement, &mut nodes));
+            answer(args, &child, &reports, &mut results);
+            watched.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })?;
         last_copies.read(&reports.dir);
         let is_finished = code == OK && reports.has("finished");
         let is_stored = results.close(is_finished).is_ok();
         if let Some(signal) = child::stop_signal().filter(|_| !is_finished) {
             return Ok(ControlFlow::Break(128 + signal));
         }
-        if code != OK && restarts < args.restarts {
+        if is_restarted {
             child::end_remains(&tag)?;
             return Ok(ControlFlow::Continue(code));
         }
@@ -150,26 +159,42 @@ fn variables(
     own.chain(of_flags.map(|(name, value)| (name, value.into()))).collect()
 }
 
-/// Answers the trainer until the command has ended. Returns its exit code.
+/// Watches the command until it has ended, and the nodes have agreed on what follows. Returns its exit code,
+/// and whether the job restarts.
 fn watch(
     args: &Run,
     (child, tag): (&Child, &str),
     reports: &Reports,
-    results: &mut Results,
-) -> i32 {
+    mut agreement: Agreement<'_>,
+    nodes: &mut OtherNodes<'_>,
+) -> Result<(i32, bool)> {
+    let mut hang_watch = args.hang_after.map(|limit| HangWatch::new(&reports.dir, limit));
+    let mut was_killed = false;
+    loop {
+        let code = child.wait(nodes.pause()).map(|code| if was_killed { HUNG } else { code });
+        let has_stopped = code.is_some() && reports.has("stopped");
+        let has_hung = code.is_none() && hang_watch.as_mut().is_some_and(HangWatch::has_hung);
+        let round = nodes.round(&mut agreement, Own { code, has_stopped, has_hung })?;
+        match code {
+            Some(code) if round.have_ended || round.is_final => return Ok((code, round.restarts())),
+            Some(_) => SystemClock.pause(nodes.pause()),
+            // The cause of a hang may be on any node, so all log their stacks.
+            None if round.has_hung => {
+                hang_watch.take().inspect(HangWatch::report);
+                was_killed = true;
+                child::signal(libc::SIGKILL);
+                child::kill_remains(tag);
+            }
+            None => {}
+        }
+    }
+}
+
+/// Answers the trainer until the command has ended.
+fn answer(args: &Run, child: &Child, reports: &Reports, results: &mut Results) {
     let started = SystemClock.monotonic();
     let mut is_loading = true;
-    let mut hang_watch = args.hang_after.map(|limit| HangWatch::new(&reports.dir, limit));
-    let mut has_hung = false;
-    loop {
-        if let Some(code) = child.wait(PAUSE) {
-            return if has_hung { HUNG } else { code };
-        }
-        if let Some(watch) = hang_watch.take_if(HangWatch::has_hung) {
-            watch.report();
-            has_hung = true;
-            child::kill_remains(tag);
-        }
+    while child.wait(PAUSE).is_none() {
         // The trainer waits until its connection is closed.
         if let Ok((connection, _)) = reports.listener.accept()
             && let Some(Ok(line)) = BufReader::new(&connection).lines().next()

@@ -12,7 +12,6 @@ use std::{
     collections::HashSet,
     ffi::{OsString, c_int, c_void},
     fs, io,
-    ops::ControlFlow,
     os::unix::process::ExitStatusExt,
     process::Command,
     sync::{
@@ -25,7 +24,7 @@ use std::{
 use libc::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 use tierkeep::util::clock::{Clock, Deadline, SystemClock};
 
-use super::messages::{Result, failure, info, warn};
+use super::messages::{Result, failure, info};
 use crate::exit::{FAILED, Failure, OK};
 
 /// The variable that the command and its descendants are recognised by.
@@ -195,22 +194,6 @@ fn end_orphans(tag: &str) {
     if !asked.is_empty() && !is_stopping() {
         let pids = Vec::from_iter(asked);
         info(format_args!("ended the processes {pids:?}, which the command has left behind"));
-    }
-}
-
-/// Calls `start` with the number of restarts so far. It continues with the exit code to get another one.
-pub(super) fn with_restarts<T>(
-    limit: u32,
-    mut start: impl FnMut(u32) -> Result<ControlFlow<T, i32>>,
-) -> Result<T> {
-    let mut restarts = 0;
-    loop {
-        let code = match start(restarts)? {
-            ControlFlow::Break(outcome) => return Ok(outcome),
-            ControlFlow::Continue(code) => code,
-        };
-        restarts += 1;
-        warn(format_args!("the command ended with code {code}: restart {restarts} of {limit}"));
     }
 }
 

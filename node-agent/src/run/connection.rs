@@ -35,12 +35,17 @@ impl Connection {
         if line.pop() == Some('\n') { Ok(line) } else { Err(io::Error::other("it has ended")) }
     }
 
+    /// From now on, `receive` fails after this time.
+    pub(super) fn set_limit(&self, limit: Duration) -> io::Result<()> {
+        self.0.get_ref().set_read_timeout(Some(limit))
+    }
+
     pub(super) fn greeting(&mut self) -> io::Result<String> {
         self.receive_within(CONNECT)
     }
 
     pub(super) fn receive_within(&mut self, limit: Duration) -> io::Result<String> {
-        self.0.get_ref().set_read_timeout(Some(limit))?;
+        self.set_limit(limit)?;
         let line = self.receive()?;
         self.0.get_ref().set_read_timeout(None).map(|()| line)
     }

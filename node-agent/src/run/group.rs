@@ -26,14 +26,16 @@ use tierkeep::{
 use super::{
     admission,
     connection::{CONNECT, Connection},
-    launcher::Position,
+    launcher::Meeting,
     listing::OWN,
-    messages::{At, Result, failure, info},
+    messages::{At, Result, failure},
 };
 use crate::{service::join_key::JoinKey, text};
 
 /// All nodes must have the same.
 const PROTOCOL: &str = env!("CARGO_PKG_VERSION");
+/// In a greeting, in place of the rank: node 0 is to choose one.
+const NO_RANK: &str = "?";
 const RETRY: Duration = Duration::from_millis(20);
 
 /// Clones are the same group.
@@ -46,36 +48,58 @@ pub(super) struct Group {
 }
 
 impl Group {
+    /// The group of a single node.
+    pub(super) fn alone() -> Self {
+        Self::of(0, 1, BTreeMap::new())
+    }
+
+    fn of(rank: u32, nodes: u32, connections: BTreeMap<u32, Connection>) -> Self {
+        let connections = Arc::new(Mutex::new(Ok(connections)));
+        Self { rank: rank as usize, nodes: nodes as usize, connections }
+    }
+
     /// Waits for all nodes. They must have the same `settings`. A single node has no `key`.
     pub(super) fn join(
-        position: &Position,
+        meeting: &Meeting,
         settings: &str,
         key: Option<&mut JoinKey>,
         wait: Duration,
     ) -> Result<Self> {
-        let Position { rank, nodes, coordinator } = position;
-        let mut connections = BTreeMap::new();
-        if let Some(key) = key {
-            let port = coordinator.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-            let port = port.ok_or_else(|| failure("--coordinator must be HOST:PORT"))?;
-            info(format_args!("node {rank} of {nodes} is waiting for the others at {coordinator}"));
-            let job = format!("tierkeep {PROTOCOL}, {nodes} nodes, {settings}");
-            let deadline = Deadline::after(&SystemClock, wait);
-            let joined = match rank {
-                0 => accept(position, port, &job, key, deadline),
-                _ => connect(position, &job, key, deadline).map(|leader| [(0, leader)].into()),
-            };
-            key.withdraw();
-            connections = joined.map_err(|e| {
-                failure(format!(
-                    "the nodes could not meet at {coordinator}: {e}. Run the same command on \
-                     every node, and check --coordinator and --join-timeout"
-                ))
-            })?;
-        }
-        let connections = Arc::new(Mutex::new(Ok(connections)));
-        let group = Self { rank: *rank as usize, nodes: *nodes as usize, connections };
+        let Some(key) = key else { return Ok(Self::alone()) };
+        let Meeting { rank, nodes, coordinator } = meeting;
+        let port = coordinator.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+        let port = port.ok_or_else(|| failure("--coordinator must be HOST:PORT"))?;
+        let job = format!("tierkeep {PROTOCOL}, {nodes} nodes, {settings}");
+        let deadline = Deadline::after(&SystemClock, wait);
+        let listener = match rank {
+            Some(0) => Some(listen(coordinator, port)),
+            // Without ranks, node 0 is the first process on the coordinator's host that gets the port.
+            None if is_this_host(coordinator) => listen(coordinator, port).ok().map(Ok),
+            _ => None,
+        };
+        let joined = match listener {
+            Some(listener) => listener
+                .and_then(|listener| accept(&listener, *nodes, &job, key, deadline))
+                .map(|others| Self::of(0, *nodes, others)),
+            None => connect(meeting, &job, key, deadline)
+                .map(|(rank, leader)| Self::of(rank, *nodes, [(0, leader)].into())),
+        };
+        key.withdraw();
+        let group = joined.map_err(|e| {
+            failure(format!(
+                "the nodes could not meet at {coordinator}: {e}. Run the same command on every \
+                 node, and check --coordinator and --join-timeout"
+            ))
+        })?;
         group.gather(()).map(|_| group)
+    }
+
+    /// Makes the group fail if a node is silent for `limit`.
+    pub(super) fn with_limit(self, limit: Duration) -> Result<Self> {
+        let state = self.connections.lock().map_err(|_| failure("a thread panicked"))?;
+        let set = state.iter().flat_map(BTreeMap::values).try_for_each(|it| it.set_limit(limit));
+        drop(state);
+        set.map(|()| self).map_err(|e| failure(format!("could not set a socket's timeout: {e}")))
     }
 
     /// The values of all nodes, by rank.
@@ -148,23 +172,31 @@ impl Group {
     }
 }
 
+fn is_this_host(coordinator: &str) -> bool {
+    let mut addresses = coordinator.to_socket_addrs().into_iter().flatten();
+    addresses.any(|address| TcpListener::bind((address.ip(), 0)).is_ok())
+}
+
+fn listen(coordinator: &str, port: u16) -> io::Result<TcpListener> {
+    match coordinator.parse::<SocketAddr>() {
+        Ok(address) if address.ip().is_loopback() => TcpListener::bind(address),
+        // A host's own name may resolve to an address that other nodes do not use.
+        _ => TcpListener::bind(("::", port)).or_else(|_| TcpListener::bind(("0.0.0.0", port))),
+    }
+}
+
 fn accept(
-    position: &Position,
-    port: u16,
+    listener: &TcpListener,
+    nodes: u32,
     job: &str,
     key: &mut JoinKey,
     deadline: Deadline,
 ) -> io::Result<BTreeMap<u32, Connection>> {
-    let listener = match position.coordinator.parse::<SocketAddr>() {
-        Ok(address) if address.ip().is_loopback() => TcpListener::bind(address),
-        // A host's own name may resolve to an address that other nodes do not use.
-        _ => TcpListener::bind(("::", port)).or_else(|_| TcpListener::bind(("0.0.0.0", port))),
-    }?;
     listener.set_nonblocking(true)?;
     let mut joined = BTreeMap::new();
-    while joined.len() + 1 < position.nodes as usize {
+    while joined.len() + 1 < nodes as usize {
         if deadline.left(&SystemClock).is_none() {
-            let missing: Vec<_> = (1..position.nodes).filter(|n| !joined.contains_key(n)).collect();
+            let missing: Vec<_> = (1..nodes).filter(|n| !joined.contains_key(n)).collect();
             return Err(io::Error::other(format!("node {} did not come", text::ranges(&missing))));
         }
         let Ok(mut other) = listener.accept().and_then(|(stream, _)| Connection::new(stream))
@@ -173,11 +205,13 @@ fn accept(
             continue;
         };
         let greeting = other.greeting().unwrap_or_default();
-        if let Some((rank, other_job)) = greeting.split_once(' ')
-            && let Ok(rank @ 1..) = rank.parse::<u32>()
+        let free = || (1..nodes).find(|rank| !joined.contains_key(rank));
+        if let Some((given, other_job)) = greeting.split_once(' ')
+            && let Some(rank @ 1..) = if given == NO_RANK { free() } else { given.parse().ok() }
             && other.send(job).is_ok()
             && other_job == job
-            && rank < position.nodes
+            && rank < nodes
+            && (given != NO_RANK || other.send(&rank.to_string()).is_ok())
             && let Ok(is_admitted) = admission::admit(&mut other, rank, key)
             && is_admitted.map_err(io::Error::other)?
         {
@@ -187,28 +221,34 @@ fn accept(
     Ok(joined)
 }
 
+/// Returns this node's rank too.
 fn connect(
-    position: &Position,
+    meeting: &Meeting,
     job: &str,
     key: &mut JoinKey,
     deadline: Deadline,
-) -> io::Result<Connection> {
+) -> io::Result<(u32, Connection)> {
+    let given = meeting.rank.map_or(NO_RANK.into(), |rank| rank.to_string());
     let greet = |address| -> io::Result<_> {
         let mut leader = Connection::new(TcpStream::connect_timeout(&address, CONNECT)?)?;
-        leader.send(&format!("{} {job}", position.rank))?;
+        leader.send(&format!("{given} {job}"))?;
         Ok((leader.greeting()?, leader))
     };
     let mut pause = RETRY;
     loop {
         let mut answer = Err(io::Error::other("the host name is unknown"));
-        for address in position.coordinator.to_socket_addrs().into_iter().flatten() {
+        for address in meeting.coordinator.to_socket_addrs().into_iter().flatten() {
             answer = answer.or_else(|_| greet(address));
         }
         let entered = answer.and_then(|(other, mut leader)| {
             if other != job {
                 return Ok(Err(format!("node 0 has [{other}], this node [{job}]")));
             }
-            Ok(admission::enter(&mut leader, position.rank, key)?.map(|()| leader))
+            let rank = match meeting.rank {
+                Some(rank) => rank,
+                None => leader.greeting()?.parse().map_err(io::Error::other)?,
+            };
+            Ok(admission::enter(&mut leader, rank, key)?.map(|()| (rank, leader)))
         });
         match entered {
             Ok(outcome) => return outcome.map_err(io::Error::other),

@@ -35,12 +35,34 @@ pub(super) struct Position {
     pub(super) coordinator: String,
 }
 
+/// The same for a node that may have no rank, as with a rendezvous of torchrun.
+pub(super) struct Meeting {
+    pub(super) rank: Option<u32>,
+    pub(super) nodes: u32,
+    pub(super) coordinator: String,
+}
+
+impl Position {
+    pub(super) fn meeting(&self) -> Meeting {
+        Meeting { rank: Some(self.rank), nodes: self.nodes, coordinator: self.coordinator.clone() }
+    }
+}
+
 pub(super) fn nodes_in_variables() -> Option<String> {
     variable(&VARIABLES.map(|pair| pair.0))
 }
 
 /// Without a `command`, only `--nodes` makes a job of several nodes.
 pub(super) fn position(job: &FolderJob, command: &[OsString]) -> Result<Position> {
+    let Meeting { rank, nodes, coordinator } = find(job, command, true)?;
+    Ok(Position { rank: rank.unwrap_or(0), nodes, coordinator })
+}
+
+pub(super) fn meeting(job: &FolderJob, command: &[OsString]) -> Result<Meeting> {
+    find(job, command, false)
+}
+
+fn find(job: &FolderJob, command: &[OsString], needs_rank: bool) -> Result<Meeting> {
     let line = command.join(" ".as_ref()).to_string_lossy().into_owned();
     let words: Vec<_> =
         line.split([' ', '=', '\n', '\r', '\t', '\\']).filter(|word| !word.is_empty()).collect();
@@ -76,16 +98,17 @@ pub(super) fn position(job: &FolderJob, command: &[OsString]) -> Result<Position
         .filter(|_| !command.is_empty());
     let nodes = number(job.nodes, nodes, "the number of nodes")?.unwrap_or(1);
     if nodes == 1 && job.node_rank.unwrap_or(0) == 0 {
-        return Ok(Position { rank: 0, nodes, coordinator: String::new() });
+        return Ok(Meeting { rank: Some(0), nodes, coordinator: String::new() });
     }
     let fitting = VARIABLES.iter().filter(|pair| variable(&[pair.0]) == Some(nodes.to_string()));
     let rank = argument(&["--node-rank", "--machine-rank"])
         .or_else(|| fitting.filter_map(|pair| variable(&[pair.1])).next())
         .or_else(|| variable(&["NODE_RANK", "JOB_COMPLETION_INDEX"]));
     let rank = number(job.node_rank, rank, "the node's rank")?.filter(|rank| *rank < nodes);
-    let rank = rank.ok_or_else(|| {
-        wrong(format!("the job has {nodes} nodes, but this node has no rank below {nodes}"))
-    })?;
+    if needs_rank && rank.is_none() {
+        let why = format!("the job has {nodes} nodes, but this node has no rank below {nodes}");
+        return Err(wrong(why));
+    }
     let master = || {
         let host = argument(&["--rdzv-endpoint", "--master-addr", "--main-process-ip"])
             .or_else(|| variable(&["PET_RDZV_ENDPOINT", "PET_MASTER_ADDR", "MASTER_ADDR"]))
@@ -99,7 +122,7 @@ pub(super) fn position(job: &FolderJob, command: &[OsString]) -> Result<Position
     let coordinator = job.coordinator.clone().or_else(master).ok_or_else(|| {
         wrong(format!("the job has {nodes} nodes, but the address of node 0 is unknown"))
     })?;
-    Ok(Position { rank, nodes, coordinator })
+    Ok(Meeting { rank, nodes, coordinator })
 }
 
 /// The first of these variables that is set.

@@ -2,7 +2,8 @@
 //!
 //! Each node is one rank of an ordinary run, and its files of a step are its shard. This module decides when
 //! files are a finished step. Commit, replicas, disk, bucket, retention and the resume point are the core's.
-//! Without `--folder` the trainer saves its own steps, and `attach` shares only `child` and `others`.
+//! Without `--folder` the trainer saves its own steps, and `attach` shares only `child`, `restarts` and
+//! `others`.
 //!
 //! # Invariants
 //!
@@ -20,6 +21,8 @@
 
 mod supervise;
 mod attach;
+mod restarts;
+mod other_nodes;
 mod hang;
 mod last_copies;
 mod results;

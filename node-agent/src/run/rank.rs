@@ -149,7 +149,10 @@ impl Rank {
         }
         let settings = format!("{:?}, {settings}", job.dest);
         let mut key = (position.nodes > 1).then(|| admission::key_of(&config));
-        let group = Group::join(position, &settings, key.as_mut(), job.join_timeout)?;
+        if let Position { rank, nodes: nodes @ 2.., coordinator } = position {
+            info(format_args!("node {rank} of {nodes} is waiting for the others at {coordinator}"));
+        }
+        let group = Group::join(&position.meeting(), &settings, key.as_mut(), job.join_timeout)?;
         let owners = group.owners(folder)?;
         (config.rank, config.world) = (position.rank, position.nodes);
         config.savers = (0..position.nodes).collect();

@@ -21,6 +21,7 @@ use super::{
     prepare::{record_end, record_success},
     rank::{self, Rank},
     replicator::Replicator,
+    restarts::{Agreement, Own, Round, with_restarts},
     watch::Watcher,
 };
 use crate::{
@@ -126,7 +127,7 @@ fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
     if args.replicator {
         Replicator::check_folders(&watcher.rank)?;
     }
-    child::with_restarts(args.restarts, |restarts| {
+    with_restarts(args.restarts, |restarts| {
         let id = watcher.rank.group.new_id()?.to_string();
         let resume_from = watcher.prepare(&id, restarts > 0)?;
         watcher.rank.group.all_succeed(watcher.record_start(&id))?;
@@ -174,7 +175,8 @@ fn save_others(watcher: &Watcher<'_>, code: i32, has_succeeded: bool, is_last: b
 /// Saves steps until the commands of all nodes have ended. Returns whether to restart them.
 fn watch(watcher: &mut Watcher<'_>, child: &Child, id: &str, may_restart: bool) -> Result<bool> {
     let started = SystemClock.monotonic();
-    let mut failed_at = None;
+    let tag = watcher.tag.clone();
+    let mut agreement = Agreement::new(&tag, may_restart, GRACE);
     let mut model_at = None;
     let mut is_recorded = false;
     let mut is_warned = false;
@@ -183,17 +185,9 @@ fn watch(watcher: &mut Watcher<'_>, child: &Child, id: &str, may_restart: bool) 
         let now = SystemClock.monotonic();
         let begun = cpu_time();
         let code = child.wait(Duration::ZERO);
-        let is_late = failed_at.is_some_and(|at| now >= at + GRACE);
-        let nodes = watcher.rank.group.gather((code, child::is_stopping(), is_late))?;
-        let has_failed = nodes.iter().any(|node| node.0.is_some_and(|code| code != OK));
-        let have_ended = nodes.iter().all(|node| node.0.is_some());
-        let is_stopping = nodes.iter().any(|node| node.1);
-        let is_late = nodes[0].2;
-        let restarts = has_failed && may_restart && !is_stopping;
-        if restarts && (is_late || failed_at.is_none()) {
-            child::signal(if is_late { libc::SIGKILL } else { libc::SIGTERM });
-        }
-        failed_at = failed_at.or(has_failed.then_some(now));
+        let round = agreement.round(&watcher.rank.group, Own { code, ..Own::default() })?;
+        let Round { have_ended, has_failed, is_stopping, is_late, .. } = round;
+        let restarts = round.restarts();
         if have_ended || is_late && !restarts && !is_stopping {
             let has_succeeded = !has_failed && !is_stopping;
             let phase = if has_succeeded { Phase::Succeeded } else { Phase::Interrupted };

@@ -18,7 +18,7 @@ from typing import Any
 
 from tierkeep._base import _advice
 from tierkeep._base.settings._checks import integer, numbers
-from tierkeep._run import _stop
+from tierkeep._run import _stop, _supervisor
 from tierkeep._run._agreement import Agreement
 from tierkeep._run._left_step import Left
 from tierkeep._run._restorer import Restorer
@@ -249,6 +249,8 @@ class Schedule:
         self.is_stop_checked = True
         stops = self._ranks_stop()
         self.has_stopped |= stops
+        if stops:
+            _supervisor.report_stop()
         self._restorer.after_stop.note_check(stops, calls_step=self.step_calls > 0)
         return stops
 
@@ -271,7 +273,10 @@ class Schedule:
             if self._session.world_size > 1:
                 self._wait_before_plan(step)
             own = handle.stop_requested_soon(step, asked)
-        return self._agreement.stops(step, own, is_unsure=handle.misses_plans())
+        stops = self._agreement.stops(step, own, is_unsure=handle.misses_plans())
+        if stops:
+            _supervisor.report_stop()
+        return stops
 
     def _ranks_stop(self) -> bool:
         asked = _stop.requested(self.listener)

@@ -39,6 +39,8 @@ _LINE_BYTES = 80
 #: By process, the heartbeat that its Checkpointers share.
 _running: dict[int, _Heartbeat] = {}
 _numbers = itertools.count()
+#: The processes that have reported a stop.
+_stopped: set[int] = set()
 
 
 def plan() -> dict[str, Any]:
@@ -61,6 +63,14 @@ def will_restart(env: Mapping[str, str]) -> bool:
     if restarts.isdecimal() and limit.isdecimal() and int(restarts) < int(limit):
         return True
     return reports() is not None and plan()["restarts_left"] > 0
+
+
+def report_stop() -> None:
+    """The ranks have agreed to stop for a signal, so the command must not be restarted."""
+    if (folder := reports()) is not None:
+        _stopped.add(os.getpid())
+        with contextlib.suppress(OSError):
+            (folder / "stopped").touch()
 
 
 class OpenRank:
@@ -103,6 +113,9 @@ class OpenRank:
         folder = reports()
         if folder is None:
             return
+        if os.getpid() not in _stopped:  # torchrun stops its ranks before it restarts them.
+            with contextlib.suppress(OSError):
+                (folder / "stopped").unlink()
         destination = os.fsdecode(settings["destination"])
         run = settings.get("object") or destination
         keeper: dict[str, Any]
