@@ -35,6 +35,7 @@ pub mod tier;
 pub mod util;
 
 pub use crate::session::last_copies::store_last_step;
+pub use crate::session::local::reclaim::{Freeing, free_memory};
 pub use crate::{
     catalog::resume::{Fallback, Named, Request, Rollback, Target},
     checkpointer::{Checkpointer, SaveRequest},

@@ -129,7 +129,7 @@ Examples:
     /// Protect a checkpoint from deletion until you remove the pin
     #[command(after_help = "Example: tierkeep pin ckpt/gpt 1000")]
     Pin(Pin),
-    /// Delete old checkpoints, and files that killed jobs left behind
+    /// Delete old checkpoints, and free the files and the memory that killed jobs left behind
     ///
     /// By default, this command keeps every complete checkpoint that the job could resume from. With
     /// --keep-last N, it keeps the newest N of them, and those that the run's other retention settings keep.

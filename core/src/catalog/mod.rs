@@ -23,5 +23,6 @@ pub mod resume_point;
 pub mod retention;
 pub(crate) mod run_owner;
 pub(crate) mod seal_notes;
+pub(crate) mod superseded;
 pub mod survey;
 pub mod timeline;

@@ -19,7 +19,7 @@ mod leading;
 mod loss;
 mod pin;
 mod pressure;
-mod reclaim;
+pub(crate) mod reclaim;
 mod resume;
 mod run;
 mod slots;

@@ -2,10 +2,12 @@
 
 use serde::Serialize;
 use tierkeep::{
+    Freeing,
     catalog::retention::Collected,
     catalog::survey::survey,
     config::retention::Policy,
-    config::{best::KeepBest, bucket::grace},
+    config::{best::KeepBest, bucket::grace, default_ram_root},
+    free_memory,
     restore::gc::{Plan, collect, may_miss_pins, plan_beside},
     restore::{
         reader::Reader,
@@ -30,6 +32,8 @@ struct Data {
     bytes: u64,
     /// Files that a job kept for reuse. Not part of `bytes`.
     retired_bytes: u64,
+    /// Memory on this node. Not part of `bytes`.
+    ram_bytes: u64,
     victims: Vec<VictimData>,
 }
 
@@ -88,8 +92,11 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
         collect(&reader, &plan, grace)?
     };
     let superseded = collected == Collected::Superseded;
+    let ram_root = context.ram_dir.map_or_else(default_ram_root, Into::into);
+    let how = Freeing::OnRequest { dry_run: args.dry_run };
+    let ram_bytes = free_memory(&ram_root, context.dest, context.options, how)?;
     if context.json {
-        text::json(context.out, &data(&plan, args.dry_run, superseded))?;
+        text::json(context.out, &data(&plan, args.dry_run, superseded, ram_bytes))?;
     } else if !superseded {
         let word = if args.dry_run { "would delete" } else { "deleted" };
         for (victim, bytes) in &plan.victims {
@@ -103,6 +110,11 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
                 context.out,
                 "{word} {files} in _staging ({size}): kept for reuse by a job that has ended"
             )?;
+        }
+        if ram_bytes > 0 {
+            let word = if args.dry_run { "would free" } else { "freed" };
+            let size = text::bytes(ram_bytes);
+            writeln!(context.out, "{word} {size} of memory: left by a job that has ended")?;
         }
     }
     if uploads > 0 {
@@ -122,7 +134,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
             "run it again",
         ));
     }
-    if plan.victims.is_empty() && plan.retired().is_empty() && uploads == 0 {
+    if plan.victims.is_empty() && plan.retired().is_empty() && uploads == 0 && ram_bytes == 0 {
         print_line("note: there is nothing to delete");
     }
     if args.abandoned && has_only_abandoned_steps(&reader) {
@@ -167,13 +179,14 @@ fn check_kept(reader: &Reader, plan: &Plan) -> Result<(), Failure> {
     }
 }
 
-fn data(plan: &Plan, dry_run: bool, superseded: bool) -> Data {
+fn data(plan: &Plan, dry_run: bool, superseded: bool, ram_bytes: u64) -> Data {
     Data {
         dry_run,
         live: plan.live,
         superseded,
         bytes: plan.victims.iter().fold(0, |sum, (_, bytes)| sum.saturating_add(*bytes)),
         retired_bytes: plan.retired().iter().sum(),
+        ram_bytes,
         victims: plan
             .victims
             .iter()

@@ -1,5 +1,5 @@
-//! Stores the newest step after the command has ended. A scheduler kills the job's agent when `tierkeep run`
-//! exits, and may delete the node's RAM.
+//! Stores the newest step after the command has ended, and then frees the job's memory. A scheduler kills the
+//! job's agent when `tierkeep run` exits, and may either delete the node's RAM or leave it to the next job.
 //!
 //! Each rank that is open has a file `rank-<pid>-<number>` among the reports, which says where its steps are
 //! (`python/tierkeep/_run/_supervisor.py`). A rank that closes cleanly has stored its last step, and deletes
@@ -14,20 +14,23 @@ use std::{
 
 use serde::Deserialize;
 use tierkeep::{
-    Config,
+    Config, Freeing,
     config::job::agent_lock_in,
     util::{
-        clock::{Clock, SystemClock},
+        clock::{Clock, Deadline, SystemClock},
         lock::is_held,
     },
 };
 
 use super::messages::{At, Result, failure, info, warn};
-use crate::service::job::{STORE, UNSTORED};
+use crate::service::job::{CLOSED, ENDING, STORE, UNSTORED};
 
 const PAUSE: Duration = Duration::from_millis(50);
 /// A shorter wait is not worth a line.
 const QUIET: Duration = Duration::from_secs(2);
+/// How long this process waits for the commands on other nodes to end, and then for its agent.
+const OTHERS_WITHIN: Duration = Duration::from_secs(5);
+const AGENT_WITHIN: Duration = Duration::from_secs(30);
 
 /// Who has a rank's steps.
 #[derive(Deserialize, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,14 +61,14 @@ impl LastCopies {
     pub(super) fn store(&self, config: &Config) {
         for keeper in &self.0 {
             let stored = match keeper {
-                Keeper::Agent(dir) => wait_for_agent(dir),
+                Keeper::Agent(dir) => wait_for_agent(dir).map(|()| end_agent(dir)),
                 Keeper::Ram { destination, ram_root } => {
                     let mut config = config.clone();
                     config.destination.clone_from(destination);
                     config.ram_root.clone_from(ram_root);
                     let begin =
                         |step| info(format_args!("storing step {step} before the job ends"));
-                    tierkeep::store_last_step(&config, &begin).map_err(Into::into)
+                    tierkeep::store_last_step(&config, &begin).map(|()| free(&config)).map_err(Into::into)
                 }
             };
             if let Err(e) = stored {
@@ -75,6 +78,28 @@ impl LastCopies {
                     e.why()
                 ));
             }
+        }
+    }
+}
+
+fn free(config: &Config) {
+    let options = config.bucket.as_ref().map(|it| it.options.clone()).unwrap_or_default();
+    let freed =
+        tierkeep::free_memory(&config.ram_root, &config.destination, &options, Freeing::AfterJob);
+    if let Err(e) = freed {
+        warn(format_args!("could not free the job's memory, so run `tierkeep gc`: {}", e.chain()));
+    }
+}
+
+/// Tells the agent that no restart will come. It frees its memory and ends, together with the others.
+fn end_agent(dir: &Path) {
+    let is_alive = || is_held(&agent_lock_in(dir)).unwrap_or(false);
+    if is_alive() && fs::File::create(dir.join(CLOSED)).is_ok() {
+        let [others, agent] = [OTHERS_WITHIN, AGENT_WITHIN].map(|it| Deadline::after(&SystemClock, it));
+        let mut is_ending = false;
+        while is_alive() && (if is_ending { agent } else { others }).left(&SystemClock).is_some() {
+            is_ending |= dir.join(ENDING).exists();
+            SystemClock.pause(PAUSE);
         }
     }
 }

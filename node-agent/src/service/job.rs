@@ -7,7 +7,7 @@
 //! | `agent.toml` | the settings |
 //! | `job.json` | the run, and the nodes of the job's last start |
 //! | `lease` | locked by a trainer that uses the agent or is about to |
-//! | `closed` | that trainer has closed cleanly, so no restart is expected |
+//! | `closed` | that trainer has closed, or `tierkeep run` ends, and no restart is expected |
 //! | `ending` | no node expects a restart any more |
 //! | `store` | somebody waits until the newest step is in all its tiers. The agent deletes it then |
 //! | `unstored` | the step that had not arrived when the agent gave that up |
@@ -52,6 +52,8 @@ const ROUND: Duration = Duration::from_millis(100);
 const PHASE: &str = "job";
 
 /// See the module's documentation.
+pub(crate) const CLOSED: &str = "closed";
+pub(crate) const ENDING: &str = "ending";
 pub(crate) const STORE: &str = "store";
 pub(crate) const UNSTORED: &str = "unstored";
 pub(crate) const RACK: &str = "rack";
@@ -127,7 +129,7 @@ impl Job {
             let facts = Facts {
                 now,
                 is_training,
-                is_closed: self.dir.join("closed").exists(),
+                is_closed: self.dir.join(CLOSED).exists(),
                 is_terminated: is_signalled || is_displaced,
                 is_copying: may_finish_copy || work.is_rescuing || storing.is_some(),
                 holds_steps: work.holds_steps,
@@ -162,7 +164,7 @@ impl Job {
         labels.extend(rack.map(|rack| (RACK.to_owned(), rack)));
         cluster.announce(life.has_left.then_some("the job has left it"), Some(&labels));
         if life.phase.is_over() {
-            let _ = File::create(self.dir.join("ending")); // Else `close` does not wait.
+            let _ = File::create(self.dir.join(ENDING)); // Else `close` does not wait.
         }
     }
 

@@ -1,59 +1,71 @@
-//! Frees the memory of dead runs when a live run needs it.
+//! Frees the memory of dead runs: when a live run needs it, when `tierkeep run` ends, and for `tierkeep gc`.
 //!
 //! RAM is a cache. What a dead run left there helps only that run's next start, and helps nobody if its
-//! disk has the same checkpoints or if the run was deleted. A trainer, or its job's own agent,
-//! reclaims memory here when its slots do not fit. An installed agent frees memory by itself
-//! (`agent::server`).
+//! disk or its bucket has the same checkpoints or later ones, or if the run was deleted. An installed agent
+//! frees memory by itself (`agent::server`).
 //!
 //! # Invariants
 //!
 //! - Nothing is taken from a live run. Each of its ranks holds a lock beside its slots.
-//! - If the run's directory exists, memory is freed only if everything in it is sealed on disk, or is
-//!   older than a sealed step of the same attempt. Otherwise only slots beyond the usual two go, and never
-//!   with a kept step, and only if the newest complete step is undamaged.
+//! - If the run's directory exists, a step goes only if a stored one replaces it (`catalog::superseded`).
+//!   Otherwise only slots beyond the usual two go, and never with a kept step, and only if the newest
+//!   complete step is undamaged.
 //! - A run counts as deleted only if the file system that it was on is still mounted.
 //! - Memory that does not name its run stays, because an agent or an early release has stored it.
-//! - So does an agent's memory, unless a job on a shared folder has started that agent, and both are dead.
+//! - So does an agent's memory, unless a job has started that agent, and both are dead.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Mutex, mpsc},
+    time::Duration,
 };
 
 use crate::{
     catalog::{
         attempt::Attempts,
-        commit::{Gathered, gather},
-        holds::holds_if_stored,
-        notes::Notes,
-        retention::pins,
-        survey::{CheckpointListing, has_lost_payload, survey},
+        commit::{Gathered, TierListing, gather},
+        superseded::{kept, superseded},
+        survey::{CheckpointListing, survey},
     },
+    cluster::parity::{self, PARITY},
     config::{
-        Config,
+        self, Config,
         job::{agent_dir, agent_lock, is_marked_as_shared},
     },
     error::{Context, Result},
     format::paths::{CheckpointKey, parse_manifest_name, parse_step_dir},
     ids::{Rank, Step},
-    persist::kept::head_in,
     restore::{
         origin::{Origin, id_of},
         reader::Reader,
     },
     tier::{
-        Tier, TierKind,
+        Tier,
         disk::DiskTier,
         memory::{MemoryTier, budget::human, overflow, slots::SLOTS},
+        object::{
+            self,
+            address::{Options, is_same_run},
+            identity::store_of,
+        },
     },
     util::{
         clock::Clock,
         lock::{LIVE, Ownership, is_held, live_lock},
+        notify::locked,
+        sys::host,
     },
 };
+
+/// How long a live run waits for the bucket of a dead one.
+const BUCKET_WITHIN: Duration = Duration::from_secs(10);
+
+/// The RAM directories whose bucket this process has asked for a live run. Each save that lacks memory would
+/// otherwise ask again.
+static ASKED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 /// Directories that only agents create in a run's ram tier.
 const OF_AGENTS: [&str; 2] = ["_held", "_agent"];
@@ -69,67 +81,200 @@ pub(super) fn announce(config: &Config, clock: &dyn Clock) -> Result<Ownership> 
     Ownership::beside_slots(&path, &what, config.lock_wait, clock)
 }
 
+/// Who frees the memory of a dead run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Freeing {
+    /// A live run needs it, and cannot wait long.
+    ForOtherRun,
+    /// The run's job has ended, and has just stored its last step.
+    AfterJob,
+    /// The user asks for it, perhaps much later. So the stored copies are read and verified first.
+    OnRequest { dry_run: bool },
+}
+
 /// Frees the memory of every other run below `config.ram_root` that is dead and does not need it any
 /// more. Returns one sentence for each run.
 pub(super) fn reclaim(config: &Config) -> Vec<String> {
     let own = config.ram_dir();
-    let Ok(runs) = fs::read_dir(&config.ram_root) else { return Vec::new() };
+    let options = config.bucket.as_ref().map(|it| it.options.clone()).unwrap_or_default();
     let mut reported = Vec::new();
-    for dir in runs.flatten().map(|entry| entry.path()).filter(|dir| *dir != own && dir.is_dir()) {
-        match reclaim_from(&dir) {
-            Ok(Some(sentence)) => reported.push(sentence),
-            Ok(None) => {}
-            Err(e) => {
-                tracing::warn!("could not free the memory of {}: {}", dir.display(), e.chain())
-            }
+    for run in DeadRun::below(&config.ram_root).filter(|run| run.dir != own) {
+        let name = run.origin.destination.display();
+        match run.free(&options, Freeing::ForOtherRun) {
+            Ok((0, _)) => {}
+            Ok((bytes, why)) => reported
+                .push(format!("freed {} of memory, because the run {name} {why}", human(bytes))),
+            Err(e) => tracing::warn!("could not free the memory of {name}: {}", e.chain()),
         }
     }
     reported
 }
 
-fn reclaim_from(dir: &Path) -> Result<Option<String>> {
-    let ram = MemoryTier::reader(dir);
-    let Some(origin) = Origin::read(dir) else { return Ok(None) };
-    // Held until the memory is freed. A start of that run waits for these locks.
-    let mut locks = Vec::new();
-    let ranks = ram.list(LIVE)?;
-    if OF_AGENTS.iter().any(|name| dir.join(name).exists()) {
-        let lease = agent_dir(dir).join("lease");
-        if !lease.exists()
-            || is_held(&agent_lock(dir))?
-            || !is_marked_as_shared(&origin.destination)
-        {
-            return Ok(None);
-        }
-        let Some(lock) = Ownership::if_free(&lease)? else { return Ok(None) };
-        locks.push(lock);
-    } else if ranks.is_empty() {
-        return Ok(None); // An agent or an early release has stored it.
-    }
-    for entry in ranks {
-        let Some(lock) = Ownership::if_free(&dir.join(LIVE).join(&entry.name))? else {
-            return Ok(None);
-        };
-        locks.push(lock);
-    }
-    // Early releases have stored no lock in RAM, only that of the rank in the folder.
-    for lock in DiskTier::reader(&origin.destination).list("_locks")? {
-        if is_held(&origin.destination.join("_locks").join(&lock.name))? {
-            return Ok(None);
-        }
-    }
-    let (bytes, why) = if is_deleted(&origin) {
-        (clear(dir, |_| true)?, "was deleted")
-    } else if is_on_disk(&ram, &origin)? {
-        (clear(dir, |_| true)?, "is dead, and its checkpoints are on disk")
-    } else if let Some(steps) = steps_in_further_slots(dir, &origin)? {
-        (clear(dir, |step| steps.contains(&step))?, "is dead, and needs only its last steps")
-    } else {
-        return Ok(None);
+/// Frees the memory that the run with this folder or URL does not need any more, unless it is alive. Returns
+/// the bytes.
+///
+/// # Errors
+/// RAM, disk or bucket did not answer.
+pub fn free_memory(ram_root: &Path, run: &Path, options: &Options, how: Freeing) -> Result<u64> {
+    let run = config::absolute(run)?;
+    let dir = config::ram_dir(ram_root, &run);
+    let is_url = run.to_str().is_some_and(object::address::is_url);
+    let has_url = |it: &DeadRun| {
+        is_url && it.bucket(options).is_some_and(|url| is_same_run(&url, &run.to_string_lossy()))
     };
-    let run = origin.destination.display();
-    Ok((bytes > 0)
-        .then(|| format!("freed {} of memory, because the run {run} {why}", human(bytes))))
+    let found = DeadRun::below(ram_root).filter(|it| it.dir == dir || has_url(it));
+    found.map(|it| Ok(it.free(options, how)?.0)).sum()
+}
+
+/// A run in the RAM tier. It counts as dead only while [`lock`](Self::lock) has its locks.
+struct DeadRun {
+    dir: PathBuf,
+    home: PathBuf,
+    origin: Origin,
+}
+
+impl DeadRun {
+    fn below(ram_root: &Path) -> impl Iterator<Item = Self> {
+        fs::read_dir(ram_root).into_iter().flatten().flatten().filter_map(move |entry| {
+            let origin = Origin::read(&entry.path())?;
+            let home = config::home(ram_root, &origin.destination);
+            Some(Self { dir: entry.path(), home, origin })
+        })
+    }
+
+    fn is_of_agent(&self) -> bool {
+        OF_AGENTS.iter().any(|name| self.dir.join(name).exists())
+    }
+
+    /// Whether other nodes have other folders. The job's settings outlive a deleted folder.
+    fn is_spread(&self) -> bool {
+        let settings = fs::read(agent_dir(&self.dir).join("job.json")).unwrap_or_default();
+        let job = serde_json::from_slice::<serde_json::Value>(&settings).unwrap_or_default();
+        self.is_of_agent() && !is_marked_as_shared(&self.home) && job["is_shared"] != true
+    }
+
+    /// `None` if the run may be alive. A start of the run waits for these locks.
+    fn lock(&self) -> Result<Option<Vec<Ownership>>> {
+        let dir = &self.dir;
+        let ranks = MemoryTier::reader(dir).list(LIVE)?;
+        let mut paths = Vec::from_iter(ranks.iter().map(|it| dir.join(LIVE).join(&it.name)));
+        if self.is_of_agent() {
+            if !agent_dir(dir).is_dir() || is_held(&agent_lock(dir))? {
+                return Ok(None);
+            }
+            paths.insert(0, agent_dir(dir).join("lease"));
+        } else if paths.is_empty() {
+            return Ok(None); // An agent or an early release has stored it.
+        }
+        let locks: Option<_> =
+            paths.iter().map(|path| Ownership::if_free(path)).collect::<Result<_>>()?;
+        // Early releases have stored no lock in RAM, only that of the rank in the folder. After a later
+        // release has started the run on another host, those locks are that job's.
+        let disk = DiskTier::reader(&self.home);
+        let attempts = Attempts::load(&[&disk])?;
+        let has_moved = attempts.newest().is_some_and(|it| it.start.is_some() && it.host != host());
+        if locks.is_some() && !has_moved {
+            for lock in disk.list("_locks")? {
+                if is_held(&self.home.join("_locks").join(&lock.name))? {
+                    return Ok(None);
+                }
+            }
+        }
+        Ok(locks)
+    }
+
+    /// Returns the bytes, and the reason.
+    fn free(&self, options: &Options, how: Freeing) -> Result<(u64, &'static str)> {
+        let Some(_locks) = self.lock()? else { return Ok((0, "")) };
+        let is_spread = self.is_spread();
+        let dry_run = how == Freeing::OnRequest { dry_run: true };
+        if !is_spread && is_deleted(&self.origin) {
+            return Ok((clear(&self.dir, None, dry_run)?, "was deleted"));
+        }
+        let disk = Arc::new(DiskTier::reader(&self.home));
+        let mut needed = needed_beside(&self.dir, disk, is_spread, how)?;
+        if !needed.is_empty()
+            && let Some(url) = self.bucket(options)
+            && let Some(beside_bucket) = self.needed_beside_bucket(url, options, how)?
+        {
+            needed = &needed & &beside_bucket;
+        }
+        if needed.is_empty() {
+            return Ok((clear(&self.dir, None, dry_run)?, "is dead, and its steps are stored"));
+        }
+        let mut stay = BTreeSet::from_iter(needed.iter().map(|key| key.step));
+        if how == Freeing::ForOtherRun && !is_spread {
+            for step in steps_in_further_slots(&self.dir, &self.home)?.unwrap_or_default() {
+                stay.remove(&step);
+            }
+        }
+        Ok((clear(&self.dir, Some(&stay), dry_run)?, "is dead, and needs only its last steps"))
+    }
+
+    /// The URL of the run's last start, if `options` lead to the storage that it has used.
+    fn bucket(&self, options: &Options) -> Option<String> {
+        let attempts = Attempts::load(&[&DiskTier::reader(&self.home)]).ok()?;
+        let start = attempts.newest()?.start.as_ref()?;
+        start.url.clone().filter(|url| start.store == store_of(url, options))
+    }
+
+    /// `None` if a live run has got no answer in time.
+    fn needed_beside_bucket(
+        &self,
+        url: String,
+        options: &Options,
+        how: Freeing,
+    ) -> Result<Option<BTreeSet<CheckpointKey>>> {
+        let dir = self.dir.clone();
+        let options = options.clone();
+        let ask = move || needed_beside(&dir, object::open(&url, &options)?, false, how);
+        if how != Freeing::ForOtherRun {
+            return ask().map(Some);
+        }
+        let (done, answer) = mpsc::channel();
+        if locked(&ASKED).insert(self.dir.clone()) {
+            // Without a thread there is no answer, and the steps stay.
+            let _ = std::thread::Builder::new().spawn(move || done.send(ask()).is_ok());
+            return Ok(answer.recv_timeout(BUCKET_WITHIN).ok().and_then(Result::ok));
+        }
+        Ok(None)
+    }
+}
+
+/// The checkpoints with shards or parity in the RAM directory `dir` that `tier` does not replace.
+fn needed_beside(
+    dir: &Path,
+    tier: Arc<dyn Tier>,
+    is_spread: bool,
+    how: Freeing,
+) -> Result<BTreeSet<CheckpointKey>> {
+    let ram = MemoryTier::reader(dir);
+    let mut held = survey(&[&ram])?;
+    held.retain(|it| !it.listings[0].manifests.is_empty());
+    let without_shards = |key| CheckpointListing { key, listings: vec![TierListing::default()] };
+    let of_parity = Vec::from_iter(parity::held(&ram)?.into_iter().map(without_shards));
+    let reader = Reader::of(vec![tier.clone()]);
+    let mut verified = BTreeMap::new();
+    let mut needed = BTreeSet::new();
+    for held in [held, of_parity].iter().filter(|held| !held.is_empty()) {
+        let replacements = superseded((&ram, held), &*tier, is_spread)?;
+        for CheckpointListing { key, listings } in held {
+            let Some(there) = replacements.get(key) else {
+                needed.insert(key.clone());
+                continue;
+            };
+            if matches!(how, Freeing::OnRequest { .. }) {
+                let stored = TierListing::of(&*tier, there)?;
+                for &rank in listings[0].manifests.iter().filter(|rank| stored.has(**rank)) {
+                    let verify = || reader.shard(there, rank).is_ok_and(|it| it.verify().is_empty());
+                    if !*verified.entry((there.clone(), rank)).or_insert_with(verify) {
+                        needed.insert(key.clone());
+                    }
+                }
+            }
+        }
+    }
+    Ok(needed)
 }
 
 /// True if the run's directory is gone but its parent directory is still the same one.
@@ -140,28 +285,10 @@ fn is_deleted(origin: &Origin) -> bool {
     is_mounted && gone.is_err_and(|e| e.kind() == std::io::ErrorKind::NotFound)
 }
 
-/// True if each checkpoint in RAM, or a newer one of the same attempt, is sealed on disk.
-fn is_on_disk(ram: &dyn Tier, origin: &Origin) -> Result<bool> {
-    let disk = DiskTier::reader(&origin.destination);
-    let sealed: Vec<_> = survey(&[&disk])?
-        .into_iter()
-        .filter(|f| f.sealed() && !f.deleted() && !has_lost_payload(&disk, &f.key))
-        .map(|f| f.key)
-        .collect();
-    let has = |key: &CheckpointKey| {
-        sealed.iter().any(|there| there.attempt == key.attempt && there.step >= key.step)
-    };
-    let kept = survey(&[ram])?;
-    Ok(kept
-        .iter()
-        .filter(|f| f.listings.iter().any(|l| !l.manifests.is_empty()))
-        .all(|f| has(&f.key)))
-}
-
 /// The steps that can go so that the usual two stay. `None` if the run has fewer, or no resume point here.
-fn steps_in_further_slots(dir: &Path, origin: &Origin) -> Result<Option<Vec<Step>>> {
+fn steps_in_further_slots(dir: &Path, home: &Path) -> Result<Option<Vec<Step>>> {
     let ram: &dyn Tier = &MemoryTier::reader(dir);
-    let disk = DiskTier::reader(&origin.destination);
+    let disk = DiskTier::reader(home);
     let attempts = Attempts::load(&[&disk])?;
     let Some(last) = attempts.newest() else { return Ok(None) };
     if attempts.start_info(&last.attempt).is_none() {
@@ -181,25 +308,7 @@ fn steps_in_further_slots(dir: &Path, origin: &Origin) -> Result<Option<Vec<Step
     if surplus > 0 && !is_restorable(dir, &found[newest].key, &last.savers)? {
         return Ok(None);
     }
-
-    let notes = Notes::of(&[&disk])?;
-    let mut heads = BTreeMap::new();
-    for CheckpointListing { key, .. } in &found[..=newest] {
-        let mut head = head_in(&[ram], key, last.savers[0]);
-        notes.add_to(key, Rank(last.savers[0]), &mut head.meta)?;
-        head.has_non_finite =
-            last.savers.iter().any(|rank| head_in(&[ram], key, *rank).has_non_finite);
-        heads.insert(key.clone(), head);
-    }
-    let mut kept = pins(&disk)?;
-    for rules in [TierKind::Disk, TierKind::Object].into_iter().filter_map(|it| attempts.rules(it))
-    {
-        for (key, holds) in holds_if_stored(&rules, &attempts, &last.attempt, &heads) {
-            if holds.iter().any(|hold| hold.must_arrive()) {
-                kept.insert(key);
-            }
-        }
-    }
+    let kept = kept(found[..=newest].iter().map(|it| (ram, it)), &disk, &attempts)?;
     let replaced = found[..newest].iter().filter(|it| !kept.contains(&it.key));
     Ok(Some(replaced.take(surplus).map(|it| it.key.step).collect()))
 }
@@ -219,12 +328,14 @@ fn is_restorable(dir: &Path, key: &CheckpointKey, savers: &[u32]) -> Result<bool
     Ok(true)
 }
 
-/// Deletes free slots and the steps that `may_go`, each manifest before its payload. Returns their bytes.
-fn clear(dir: &Path, may_go: impl Fn(Step) -> bool) -> Result<u64> {
+/// Deletes free slots and all steps but those that `stay`, each manifest before its payload. Parity goes only
+/// if nothing stays. Returns the bytes.
+fn clear(dir: &Path, stay: Option<&BTreeSet<Step>>, dry_run: bool) -> Result<u64> {
+    let may_go = |step| stay.is_none_or(|stay| !stay.contains(&step));
     let mut files = Vec::new();
     for step in fs::read_dir(dir).at("list", dir)?.flatten() {
-        let is_step = step.file_name().to_str().and_then(parse_step_dir).is_some_and(&may_go);
-        if is_step || step.file_name() == SLOTS {
+        let is_step = step.file_name().to_str().and_then(parse_step_dir).is_some_and(may_go);
+        if is_step || step.file_name() == SLOTS || (step.file_name() == PARITY && stay.is_none()) {
             list_files(&step.path(), &mut files)?;
         }
     }
@@ -233,11 +344,11 @@ fn clear(dir: &Path, may_go: impl Fn(Step) -> bool) -> Result<u64> {
         name.and_then(parse_manifest_name).is_some()
     };
     files.sort_by_key(|file| !is_manifest(file));
-    let mut bytes = 0;
-    for file in &files {
-        bytes += fs::symlink_metadata(file).map_or(0, |meta| meta.blocks() * 512);
-        overflow::remove(file)?;
+    let bytes = files.iter().flat_map(fs::symlink_metadata).map(|meta| meta.blocks() * 512).sum();
+    if dry_run {
+        return Ok(bytes);
     }
+    files.iter().try_for_each(|file| overflow::remove(file).map(drop))?;
     for step in fs::read_dir(dir).at("list", dir)?.flatten() {
         let is_step = step.file_name().to_str().is_some_and(|name| parse_step_dir(name).is_some());
         if is_step {
