@@ -36,6 +36,9 @@ pub(crate) struct StartInfo {
     /// With a bucket: the user of the job (`catalog::run_owner`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) uid: Option<u32>,
+    /// With a bucket and the job's own agents: all its nodes. For `tierkeep rm`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) hosts: Vec<String>,
     /// This is no job, but `tierkeep rm` (`restore::removal::bucket`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) removal: Option<OtherCopies>,
@@ -66,6 +69,9 @@ pub(crate) struct StartInfo {
 #[serde(default)]
 pub(crate) struct OtherCopies {
     pub(crate) hosts: BTreeSet<String>,
+    /// The hosts whose copies are deleted. The records on the other hosts still name them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) cleaned: BTreeSet<String>,
     /// The run's local folders on those hosts.
     pub(crate) folders: BTreeSet<String>,
     /// A stored record does not say whether there is one.

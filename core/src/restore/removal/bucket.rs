@@ -206,7 +206,9 @@ impl<'a> BucketRun<'a> {
                 copies = left;
                 continue;
             }
+            copies.cleaned.clear();
             copies.hosts.insert(record.host.clone());
+            copies.hosts.extend(info.hosts);
             copies.has_unknown_folder |= info.destination.is_none();
             copies.folders.extend(info.destination.filter(|it| it.starts_with('/')));
         }

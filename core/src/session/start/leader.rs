@@ -188,12 +188,14 @@ fn create_record(
     storage.check_closed()?;
     storage.ownership.confirm()?;
     let known = if storage.peers.is_some() { StartInfo::KNEW_MAX } else { 0 };
+    let own_agents = storage.peers.iter().filter(|_| storage.has_job_agent && config.bucket.is_some());
     draft.start = Some(StartInfo {
         job: plan.job.clone(),
         url: config.bucket.as_ref().map(|bucket| bucket.url.clone()),
         destination: config.bucket.as_ref().and(config.destination.to_str()).map(Into::into),
         store: config.bucket.as_ref().and_then(|bucket| store_of(&bucket.url, &bucket.options)),
         uid: config.bucket.as_ref().map(|_| crate::util::user_dir::acting_user()),
+        hosts: own_agents.flat_map(|peers| peers.network.nodes()).map(|node| node.name).collect(),
         removal: None,
         disk_keeps: Some(in_force.disk_rules().into()),
         bucket_keeps: in_force.bucket_rules().map(Into::into),

@@ -98,8 +98,10 @@ class Nodes:
         self._group = self._find_group()
         if self._group is not None:
             with identity.warning_if_late(ranks):
-                self.folder.agree(self._group, _CREATED_WITHIN)
-                self._plan = self._survey(self._group, _CREATED_WITHIN)
+                # The other rounds ask the storage, so a wait there shows nothing about the ranks.
+                self._group.decide(None, lambda _: None, _CREATED_WITHIN)
+            self.folder.agree(self._group, _CREATED_WITHIN)
+            self._plan = self._survey(self._group, _CREATED_WITHIN)
 
     @property
     def has_own_agents(self) -> bool:

@@ -150,12 +150,12 @@ impl Access {
         report.needs_disk |=
             before.has_unknown_folder && request.disk.is_none() && report.folders.is_empty();
         before.folders.extend(report.folders.iter().map(|it| it.to_string_lossy().into_owned()));
-        before.hosts.extend(report.on_nodes.absent.iter().cloned());
-        before.hosts.extend(report.on_nodes.unreached.iter().cloned());
+        let named_here = &report.on_nodes.absent | &report.on_nodes.unreached;
+        before.hosts.extend(&named_here - &before.cleaned);
         before.has_unknown_folder = report.needs_disk;
-        let mut after =
-            OtherCopies { hosts: &before.hosts - &report.on_nodes.nodes, ..before.clone() };
-        after.hosts.remove(&host());
+        let mut cleaned = &before.cleaned | &report.on_nodes.nodes;
+        cleaned.extend(before.hosts.get(&host()).cloned());
+        let mut after = OtherCopies { hosts: &before.hosts - &cleaned, cleaned, ..before.clone() };
         if request.force && run.is_removed() {
             after = OtherCopies::default();
         }
