@@ -41,6 +41,7 @@ use super::{
     rank,
     restarts::{Agreement, Own, with_restarts},
     results::Results,
+    slurm::{self, SlurmJob},
 };
 use crate::{
     cli::{Cli, Run},
@@ -63,7 +64,11 @@ pub(crate) fn run_attached(cli: &Cli, args: &Run, export: Export) -> Result<i32>
     let hint = "use the command from `pip install tierkeep`, or pass --folder";
     let why = "run without --folder needs the `tierkeep` command of the Python package";
     let startup = job.startup.as_ref().ok_or_else(|| Failure::own(USAGE, why, hint))?;
+    let slurm = SlurmJob::watch();
+    // Launchers such as torchrun would die of the warning while the ranks save. The ranks handle it anyway.
+    let ignored = slurm.as_ref().map(|_| slurm::WARNING);
     child::handle_signals();
+    let mut has_work_left = true;
     let mut last_copies = LastCopies::default();
     let mut nodes = OtherNodes::new(args, &config);
     let ended = with_restarts(args.restarts, |restarts| {
@@ -72,8 +77,8 @@ pub(crate) fn run_attached(cli: &Cli, args: &Run, export: Export) -> Result<i32>
         let reports = Reports::create(&tag)?;
         let mut results = Results::new(&config, export);
         let variables =
-            variables(cli, args, &config, (startup, &reports.dir), args.restarts - restarts);
-        let child = Child::start(&args.command, &variables, &tag, Orphans::AfterFailureOrStop)?;
+            variables(cli, args, &config, (startup, &reports.dir), args.restarts - restarts, ignored);
+        let child = Child::start(&args.command, &variables, &tag, Orphans::AfterFailureOrStop, ignored)?;
         let agreement = Agreement::new(&tag, restarts < args.restarts, GRACE);
         let (code, is_restarted) = std::thread::scope(|scope| {
             // Storing results may take minutes, and the other nodes expect an answer meanwhile.
@@ -83,6 +88,7 @@ pub(crate) fn run_attached(cli: &Cli, args: &Run, export: Export) -> Result<i32>
         })?;
         last_copies.read(&reports.dir);
         let is_finished = code == OK && reports.has("finished");
+        has_work_left = !is_finished || reports.has("stopped");
         let is_stored = results.close(is_finished).is_ok();
         if let Some(signal) = child::stop_signal().filter(|_| !is_finished) {
             return Ok(ControlFlow::Break(128 + signal));
@@ -100,6 +106,7 @@ pub(crate) fn run_attached(cli: &Cli, args: &Run, export: Export) -> Result<i32>
     if child::is_stopping() || !is_restarted_by_torchrun() {
         last_copies.store(&config);
     }
+    slurm.filter(|_| has_work_left).inspect(SlurmJob::requeue_if_interrupted);
     ended
 }
 
@@ -117,6 +124,7 @@ fn variables(
     config: &Config,
     (startup, reports): (&Path, &Path),
     restarts_left: u32,
+    ignored: Option<i32>,
 ) -> Vec<(String, OsString)> {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let url = config.bucket.as_ref().map(|bucket| bucket.url.clone());
@@ -137,6 +145,7 @@ fn variables(
         "rollback_to": args.rollback_to,
         "flags": args.schedule.given(),
         "restarts_left": restarts_left,
+        "ignored_signal": ignored,
         "hang_after_s": args.hang_after.map(|time| time.as_secs_f64()),
     });
     let mut path = OsString::from(startup);

@@ -12,11 +12,11 @@ use std::{
     collections::HashSet,
     ffi::{OsString, c_int, c_void},
     fs, io,
-    os::unix::process::ExitStatusExt,
+    os::unix::process::{CommandExt, ExitStatusExt},
     process::Command,
     sync::{
         Arc, Condvar, Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicI32, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicI32, AtomicU32, Ordering::SeqCst},
     },
     time::Duration,
 };
@@ -48,10 +48,15 @@ const ORPHANED: i32 = -3;
 static DEFERRED: AtomicI32 = AtomicI32::new(0);
 static STOP_SIGNAL: AtomicI32 = AtomicI32::new(0);
 static WAS_TERMINATED: AtomicBool = AtomicBool::new(false);
+/// A bit for each signal that has arrived.
+static RECEIVED: AtomicU32 = AtomicU32::new(0);
+/// The signal with which the scheduler announces the job's end, or 0.
+static WARNING: AtomicI32 = AtomicI32::new(0);
 
 extern "C" fn on_signal(number: c_int, info: *mut libc::siginfo_t, _: *mut c_void) {
     let is_key = matches!(number, SIGINT | SIGQUIT);
     let stops = is_key || matches!(number, SIGTERM | SIGHUP);
+    RECEIVED.fetch_or(1 << number, SeqCst);
     if stops {
         STOP_SIGNAL.store(number, SeqCst);
     }
@@ -81,14 +86,41 @@ pub(super) fn handle_signals() {
         // SAFETY: zeros are a valid `sigaction`, and the handler uses only atomics, `kill` and `_exit`.
         unsafe {
             let mut action: libc::sigaction = std::mem::zeroed();
-            libc::sigaction(number, std::ptr::null(), &raw mut action);
-            if action.sa_sigaction != libc::SIG_IGN {
-                action.sa_sigaction = on_signal as *const () as usize;
-                action.sa_flags = libc::SA_SIGINFO | libc::SA_RESTART;
+            action.sa_sigaction = on_signal as *const () as usize;
+            action.sa_flags = libc::SA_SIGINFO | libc::SA_RESTART;
+            if !is_ignored(number) {
                 libc::sigaction(number, &raw const action, std::ptr::null_mut());
             }
         }
     }
+}
+
+pub(super) fn is_ignored(number: c_int) -> bool {
+    // SAFETY: zeros are a valid `sigaction`, and the call only fills it.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(number, std::ptr::null(), &raw mut action);
+        action.sa_sigaction == libc::SIG_IGN
+    }
+}
+
+/// Whether this process has got the signal.
+pub(super) fn was_sent(number: c_int) -> bool {
+    RECEIVED.load(SeqCst) >> number & 1 == 1
+}
+
+/// From now on, this signal means that the job is about to end.
+pub(super) fn expect_warning(number: c_int) {
+    WARNING.store(number, SeqCst);
+}
+
+pub(super) fn was_warned() -> bool {
+    was_sent(WARNING.load(SeqCst))
+}
+
+/// Nothing is left to save, so the next request to stop ends this process.
+pub(super) fn end_at_next_stop() {
+    TARGET.store(EXPENDABLE, SeqCst);
 }
 
 /// Whether somebody has asked the job to stop.
@@ -177,7 +209,8 @@ fn end_orphans(tag: &str) {
     let mut asked = HashSet::new();
     loop {
         let pids: HashSet<_> = processes(tag).map(|(pid, _)| pid).collect();
-        let grace = if stop_signal() == Some(SIGTERM) { GRACE_TO_SAVE } else { GRACE };
+        let is_saving = stop_signal() == Some(SIGTERM) || was_warned();
+        let grace = if is_saving { GRACE_TO_SAVE } else { GRACE };
         if pids.is_empty() || SystemClock.monotonic() >= began + grace {
             break;
         }
@@ -210,18 +243,28 @@ pub(super) enum Orphans {
 pub(super) struct Child(Arc<(Mutex<Option<i32>>, Condvar)>);
 
 impl Child {
-    /// `tag` marks the command and all that it starts, for [`kill_remains`].
+    /// `tag` marks the command and all that it starts, for [`kill_remains`]. They ignore the signal `ignored`.
     pub(super) fn start(
         words: &[OsString],
         variables: &[(String, OsString)],
         tag: &str,
         orphans: Orphans,
+        ignored: Option<c_int>,
     ) -> Result<Self> {
         if is_stopping() {
             return Err(failure("a signal has stopped the job before its restart"));
         }
         let mut command = Command::new(&words[0]);
         command.args(&words[1..]).envs(variables.iter().cloned()).env(TAG, tag);
+        if let Some(number) = ignored {
+            // SAFETY: `signal` may be called between `fork` and `exec`.
+            unsafe {
+                command.pre_exec(move || {
+                    libc::signal(number, libc::SIG_IGN);
+                    Ok(())
+                })
+            };
+        }
         TARGET.store(STARTING, SeqCst);
         let process = command.spawn();
         TARGET.store(process.as_ref().map_or(EXPENDABLE, |it| it.id().cast_signed()), SeqCst);

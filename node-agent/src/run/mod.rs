@@ -23,6 +23,7 @@ mod supervise;
 mod attach;
 mod restarts;
 mod other_nodes;
+mod slurm;
 mod hang;
 mod last_copies;
 mod results;

@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - All nodes of a group get the same [`Round`], so all restart or none does.
-//! - No node restarts if any was asked to stop, or has used up its restarts.
+//! - No node restarts if any was asked to stop, was warned of the job's end, or has used up its restarts.
 //! - A command is ended for another node's failure only if a restart follows.
 
 use std::{ops::ControlFlow, time::Duration};
@@ -102,7 +102,7 @@ impl<'a> Agreement<'a> {
             (Fact::Failed, has_failed || last.has_failed),
             (Fact::Hung, own.has_hung),
             (Fact::Stopping, child::is_stopping() || has_stopped || last.is_stopping),
-            (Fact::NoRestartLeft, last.is_final),
+            (Fact::NoRestartLeft, last.is_final || child::was_warned()),
             (Fact::Late, self.failed_at.is_some_and(|at| now >= at + self.grace)),
         ];
         let bits = facts.iter().map(|&(fact, is_so)| u8::from(is_so) << fact as u8).sum::<u8>();

@@ -22,6 +22,7 @@ use super::{
     rank::{self, Rank},
     replicator::Replicator,
     restarts::{Agreement, Own, Round, with_restarts},
+    slurm::SlurmJob,
     watch::Watcher,
 };
 use crate::{
@@ -41,7 +42,15 @@ const REMINDER: Duration = Duration::from_secs(300);
 const FIRST_STEP: u32 = 30;
 
 pub(crate) fn run_with_folder(cli: &Cli, args: &Run, folder: &Path) -> Result<i32> {
+    let slurm = SlurmJob::watch();
     child::handle_signals();
+    let ended = run(cli, args, folder);
+    // The exit code does not show whether the trainer has finished or has stopped.
+    slurm.inspect(SlurmJob::requeue_if_interrupted);
+    ended
+}
+
+fn run(cli: &Cli, args: &Run, folder: &Path) -> Result<i32> {
     let position = launcher::position(&args.job, &args.command)?;
     let config = rank::configure_run(cli, args)?;
     let mut folder = Folder::described_by(args, folder)?;
@@ -134,7 +143,7 @@ fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
         watcher.tag = format!("{id}-{}", watcher.rank.group.rank);
         let variables = [("TIERKEEP_RESUME_FROM".to_owned(), resume_from.into())];
         let words = command(args, &watcher.folder.path);
-        let child = Child::start(&words, &variables, &watcher.tag, Orphans::AfterFatalSignal)?;
+        let child = Child::start(&words, &variables, &watcher.tag, Orphans::AfterFatalSignal, None)?;
         let watch = AssertUnwindSafe(|| watch(watcher, &child, &id, restarts < args.restarts));
         let watched = catch_unwind(watch).unwrap_or_else(|_| Err(failure("tierkeep has a bug")));
         let code = loop {

@@ -29,7 +29,7 @@ from types import FrameType
 from typing import Any, NoReturn
 
 from tierkeep._base._changes import Changes, Undo
-from tierkeep._run import _pool, _stuck
+from tierkeep._run import _pool, _stuck, _supervisor
 from tierkeep._run._session import Session
 from tierkeep._state._types import torch_if_imported
 from tierkeep.errors import InvalidError
@@ -263,7 +263,10 @@ def _chosen(wanted: frozenset[int] | None) -> frozenset[int]:
 
 def defaults() -> frozenset[int]:
     """The default signals without those that the script handles."""
-    return frozenset({signal.SIGTERM, *filter(is_free, _UNLESS_HANDLED)})
+    # Under Slurm, `tierkeep run` ignores one only to protect launchers such as torchrun.
+    for_launcher = _UNLESS_HANDLED & {_supervisor.plan().get("ignored_signal")}
+    free = [*filter(is_free, _UNLESS_HANDLED), *filter(_is_ignored, for_launcher)]
+    return frozenset({signal.SIGTERM, *free})
 
 
 def is_ours(number: int) -> bool:

@@ -1,0 +1,174 @@
+//! Returns a Slurm job to the queue after a preemption, or after the warning before its time limit.
+//!
+//! # Invariants
+//!
+//! - Only the first task of a step requeues. It does so after the newest step is stored, or just before the
+//!   job's time is up.
+//! - Slurm itself checks that the job is still running, so a cancelled job stays cancelled, and no job is
+//!   requeued twice.
+//! - If [`WARNING`] is ignored at the start, the batch script deals with it, and nothing happens here.
+
+use std::{
+    ffi::c_int,
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use tierkeep::util::clock::{Clock, SystemClock};
+
+use super::{
+    child,
+    launcher::variable,
+    messages::{Result, failure, info, warn},
+};
+
+/// The signal that `#SBATCH --signal=USR1@300` sends to all processes of the job's steps.
+pub(super) const WARNING: c_int = libc::SIGUSR1;
+/// A command that is still running so long before the job's end gets no more time.
+const MARGIN: Duration = Duration::from_secs(30);
+/// How long the other tasks wait for the first one, at most.
+const FIRST_TASK_WITHIN: Duration = Duration::from_secs(300);
+const LOOK: Duration = Duration::from_secs(1);
+
+/// The job of which this process is a task.
+#[derive(Clone)]
+pub(super) struct SlurmJob {
+    id: String,
+    is_first_task: bool,
+}
+
+/// A batch job that is running, and that Slurm allows to be requeued.
+struct Running {
+    is_preempted: bool,
+    /// `None` if it has no time limit.
+    time_left: Option<Duration>,
+}
+
+impl SlurmJob {
+    /// Call this before `child::handle_signals`.
+    pub(super) fn watch() -> Option<Self> {
+        // A batch script has Slurm's other variables too.
+        variable(&["SLURM_STEP_ID"])?.parse::<u32>().ok()?;
+        if child::is_ignored(WARNING) {
+            return None;
+        }
+        // One task of an array has the id of the whole array.
+        let of_array = variable(&["SLURM_ARRAY_JOB_ID"]).zip(variable(&["SLURM_ARRAY_TASK_ID"]));
+        let of_array = of_array.map(|(array, task)| format!("{array}_{task}"));
+        let id = of_array.or_else(|| variable(&["SLURM_JOB_ID"]))?;
+        // A launcher between Slurm and this process passes the task's number on to all its workers.
+        let is_first = |name| variable(&[name]).is_none_or(|number| number == "0");
+        let job = Self { id, is_first_task: is_first("SLURM_PROCID") && is_first("LOCAL_RANK") };
+        child::expect_warning(WARNING);
+        if job.is_first_task {
+            let job = job.clone();
+            std::thread::spawn(move || job.requeue_before_the_limit());
+        }
+        Some(job)
+    }
+
+    /// For a command that does not stop at the warning.
+    fn requeue_before_the_limit(&self) {
+        while !child::was_warned() {
+            SystemClock.pause(LOOK);
+        }
+        // An administrator may have extended the limit during a pause.
+        while let Ok(Some(Running { time_left: Some(left), .. })) = self.state() {
+            if left <= MARGIN {
+                return self.requeue();
+            }
+            SystemClock.pause(left - MARGIN);
+        }
+    }
+
+    /// Call this last, unless training has finished. A requeue ends all processes of the job.
+    pub(super) fn requeue_if_interrupted(&self) {
+        if !child::was_warned() && !child::was_sent(libc::SIGTERM) {
+            return;
+        }
+        match self.state() {
+            Ok(Some(job)) if child::was_warned() || job.is_preempted => {
+                if self.is_first_task {
+                    self.requeue();
+                } else {
+                    // With `--kill-on-bad-exit`, this task's exit would end the first one too early.
+                    child::end_at_next_stop();
+                    SystemClock.pause(FIRST_TASK_WITHIN);
+                }
+            }
+            Err(e) if self.is_first_task && child::was_warned() => self.warn(&e.why()),
+            _ => {}
+        }
+    }
+
+    fn requeue(&self) {
+        info(format_args!("requeueing the Slurm job {}", self.id));
+        // With `Incomplete`, Slurm refuses a job that has ended or was cancelled meanwhile.
+        if let Err(e) = output("scontrol", &["requeue", "Incomplete", &self.id]) {
+            self.warn(&e.why());
+        }
+    }
+
+    fn warn(&self, why: &str) {
+        warn(format_args!("could not requeue the Slurm job {}: {why}. Submit it again to resume", self.id));
+    }
+
+    fn state(&self) -> Result<Option<Running>> {
+        let fields = "--Format=State:40,BatchFlag,Requeue,TimeLeft:40,PreemptTime:80";
+        Ok(Running::parse(&output("squeue", &["--noheader", "--jobs", &self.id, fields])?))
+    }
+}
+
+impl Running {
+    fn parse(line: &str) -> Option<Self> {
+        let words = Vec::from_iter(line.split_whitespace());
+        let ["RUNNING", is_batch, "1", time_left, preempted_at @ ..] = &words[..] else {
+            return None;
+        };
+        let is_preempted = preempted_at.concat().contains(|c: char| c.is_ascii_digit());
+        (*is_batch != "0").then(|| Self { is_preempted, time_left: parse_time(time_left) })
+    }
+}
+
+/// `[[DAYS-]HOURS:]MINUTES:SECONDS`. Slurm prints `INVALID` after the limit.
+fn parse_time(text: &str) -> Option<Duration> {
+    if text == "INVALID" {
+        return Some(Duration::ZERO);
+    }
+    let parts = text.rsplit([':', '-']).zip([1, 60, 3600, 86_400]);
+    let seconds = parts.map(|(number, unit)| Some(number.parse::<u64>().ok()? * unit));
+    seconds.sum::<Option<_>>().map(Duration::from_secs)
+}
+
+fn output(program: &str, words: &[&str]) -> Result<String> {
+    let mut command = Command::new(program);
+    // The user's filters would hide the job.
+    for (name, _) in std::env::vars_os().filter(|it| it.0.as_encoded_bytes().starts_with(b"SQUEUE_")) {
+        command.env_remove(name);
+    }
+    let done = command.args(words).stdin(Stdio::null()).output();
+    let done = done.map_err(|e| failure(format!("could not start {program}: {e}")))?;
+    if !done.status.success() {
+        let reason = String::from_utf8_lossy(&done.stderr);
+        return Err(failure(format!("{program} has failed: {}", reason.trim())));
+    }
+    Ok(String::from_utf8_lossy(&done.stdout).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_running_batch_job_that_allows_it_is_requeued() {
+        let parse = |line| {
+            Running::parse(line).map(|it| (it.is_preempted, it.time_left.map(|it| it.as_secs())))
+        };
+        assert_eq!(parse("RUNNING 1 1 4:05 N/A\n"), Some((false, Some(245))));
+        assert_eq!(parse("RUNNING 2 1 1-02:00:01 5 Jan 15:00"), Some((true, Some(93_601))));
+        assert_eq!(parse("RUNNING 1 1 UNLIMITED None"), Some((false, None)));
+        for line in ["", "COMPLETING 1 1 4:05 N/A", "RUNNING 0 1 4:05 N/A", "RUNNING 1 0 4:05 N/A"] {
+            assert_eq!(parse(line), None, "{line}");
+        }
+    }
+}
