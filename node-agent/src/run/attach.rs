@@ -76,13 +76,21 @@ pub(crate) fn run_attached(cli: &Cli, args: &Run, export: Export) -> Result<i32>
         let tag = Id::random()?.to_string();
         let reports = Reports::create(&tag)?;
         let mut results = Results::new(&config, export);
-        let variables =
-            variables(cli, args, &config, (startup, &reports.dir), args.restarts - restarts, ignored);
-        let child = Child::start(&args.command, &variables, &tag, Orphans::AfterFailureOrStop, ignored)?;
+        let variables = variables(
+            cli,
+            args,
+            &config,
+            (startup, &reports.dir),
+            args.restarts - restarts,
+            ignored,
+        );
+        let child =
+            Child::start(&args.command, &variables, &tag, Orphans::AfterFailureOrStop, ignored)?;
         let agreement = Agreement::new(&tag, restarts < args.restarts, GRACE);
         let (code, is_restarted) = std::thread::scope(|scope| {
             // Storing results may take minutes, and the other nodes expect an answer meanwhile.
-            let watched = scope.spawn(|| watch(args, (&child, &tag), &reports, agreement, &mut nodes));
+            let watched =
+                scope.spawn(|| watch(args, (&child, &tag), &reports, agreement, &mut nodes));
             answer(args, &child, &reports, &mut results);
             watched.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })?;
@@ -185,7 +193,9 @@ fn watch(
         let has_hung = code.is_none() && hang_watch.as_mut().is_some_and(HangWatch::has_hung);
         let round = nodes.round(&mut agreement, Own { code, has_stopped, has_hung })?;
         match code {
-            Some(code) if round.have_ended || round.is_final => return Ok((code, round.restarts())),
+            Some(code) if round.have_ended || round.is_final => {
+                return Ok((code, round.restarts()));
+            }
             Some(_) => SystemClock.pause(nodes.pause()),
             // The cause of a hang may be on any node, so all log their stacks.
             None if round.has_hung => {

@@ -243,7 +243,7 @@ pub(super) enum Orphans {
 pub(super) struct Child(Arc<(Mutex<Option<i32>>, Condvar)>);
 
 impl Child {
-    /// `tag` marks the command and all that it starts, for [`kill_remains`]. They ignore the signal `ignored`.
+    /// `tag` marks the command and all that it starts, for [`kill_remains`]. They ignore `ignored`.
     pub(super) fn start(
         words: &[OsString],
         variables: &[(String, OsString)],

@@ -68,7 +68,9 @@ impl LastCopies {
                     config.ram_root.clone_from(ram_root);
                     let begin =
                         |step| info(format_args!("storing step {step} before the job ends"));
-                    tierkeep::store_last_step(&config, &begin).map(|()| free(&config)).map_err(Into::into)
+                    tierkeep::store_last_step(&config, &begin)
+                        .map(|()| free(&config))
+                        .map_err(Into::into)
                 }
             };
             if let Err(e) = stored {
@@ -95,7 +97,8 @@ fn free(config: &Config) {
 fn end_agent(dir: &Path) {
     let is_alive = || is_held(&agent_lock_in(dir)).unwrap_or(false);
     if is_alive() && fs::File::create(dir.join(CLOSED)).is_ok() {
-        let [others, agent] = [OTHERS_WITHIN, AGENT_WITHIN].map(|it| Deadline::after(&SystemClock, it));
+        let [others, agent] =
+            [OTHERS_WITHIN, AGENT_WITHIN].map(|it| Deadline::after(&SystemClock, it));
         let mut is_ending = false;
         while is_alive() && (if is_ending { agent } else { others }).left(&SystemClock).is_some() {
             is_ending |= dir.join(ENDING).exists();

@@ -110,7 +110,10 @@ impl SlurmJob {
     }
 
     fn warn(&self, why: &str) {
-        warn(format_args!("could not requeue the Slurm job {}: {why}. Submit it again to resume", self.id));
+        warn(format_args!(
+            "could not requeue the Slurm job {}: {why}. Submit it again to resume",
+            self.id
+        ));
     }
 
     fn state(&self) -> Result<Option<Running>> {
@@ -143,7 +146,9 @@ fn parse_time(text: &str) -> Option<Duration> {
 fn output(program: &str, words: &[&str]) -> Result<String> {
     let mut command = Command::new(program);
     // The user's filters would hide the job.
-    for (name, _) in std::env::vars_os().filter(|it| it.0.as_encoded_bytes().starts_with(b"SQUEUE_")) {
+    for (name, _) in
+        std::env::vars_os().filter(|it| it.0.as_encoded_bytes().starts_with(b"SQUEUE_"))
+    {
         command.env_remove(name);
     }
     let done = command.args(words).stdin(Stdio::null()).output();
@@ -167,7 +172,8 @@ mod tests {
         assert_eq!(parse("RUNNING 1 1 4:05 N/A\n"), Some((false, Some(245))));
         assert_eq!(parse("RUNNING 2 1 1-02:00:01 5 Jan 15:00"), Some((true, Some(93_601))));
         assert_eq!(parse("RUNNING 1 1 UNLIMITED None"), Some((false, None)));
-        for line in ["", "COMPLETING 1 1 4:05 N/A", "RUNNING 0 1 4:05 N/A", "RUNNING 1 0 4:05 N/A"] {
+        for line in ["", "COMPLETING 1 1 4:05 N/A", "RUNNING 0 1 4:05 N/A", "RUNNING 1 0 4:05 N/A"]
+        {
             assert_eq!(parse(line), None, "{line}");
         }
     }

@@ -143,7 +143,8 @@ fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
         watcher.tag = format!("{id}-{}", watcher.rank.group.rank);
         let variables = [("TIERKEEP_RESUME_FROM".to_owned(), resume_from.into())];
         let words = command(args, &watcher.folder.path);
-        let child = Child::start(&words, &variables, &watcher.tag, Orphans::AfterFatalSignal, None)?;
+        let child =
+            Child::start(&words, &variables, &watcher.tag, Orphans::AfterFatalSignal, None)?;
         let watch = AssertUnwindSafe(|| watch(watcher, &child, &id, restarts < args.restarts));
         let watched = catch_unwind(watch).unwrap_or_else(|_| Err(failure("tierkeep has a bug")));
         let code = loop {

@@ -134,6 +134,7 @@ def test_newest_step_is_stored_however_the_command_ends(
         os.kill(int(lock.read_text()), signal.SIGKILL)
     assert code in (1, 137) and "warning" not in log, log
     assert [int(seal.parts[-3]) for seal in run.glob("0*/*/CHECKPOINT.json")] == [7]
+    assert not list(ram.glob("*/0*/*/*.safetensors")), "a stored step leaves no copy in RAM"
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,7 +13,7 @@ import pytest
 from chart import ROOT
 from lab import Lab
 from nodes_job import assert_nothing_is_left
-from slurm_cluster import Slurm, why_not
+from slurm_cluster import Job, Slurm, why_not
 
 import tierkeep
 
@@ -29,9 +30,8 @@ if "RANK" in os.environ:  # Under torchrun. The signal must not kill a loader's 
     batches = torch.utils.data.DataLoader(batches, num_workers=1)
 
 state = {"x": numpy.zeros(1000)}
-with tierkeep.Checkpointer(
-    sys.argv[1], every=10, disk_every=100_000, stop_signals=["SIGTERM", "SIGUSR1"]
-) as ckpt:
+signals = os.environ.get("STOP_SIGNALS", "").split() or None
+with tierkeep.Checkpointer(sys.argv[1], every=10, disk_every=100_000, stop_signals=signals) as ckpt:
     found = ckpt.restore(state)
     step = found.step if found else 0
     rank = os.environ.get("RANK", os.environ["SLURM_PROCID"])
@@ -51,6 +51,23 @@ with tierkeep.Checkpointer(
     time.sleep(float(os.environ.get("CLOSE_SECONDS", 0)))
 print(f"rank {rank} has closed", flush=True)
 sys.exit(int(os.environ.get("EXIT_CODE", 0)))
+"""
+
+#: The manual of 0.3.0 has this script, which requeues the job itself.
+WITH_TRAPS = """\
+#!/bin/bash
+#SBATCH --nodes=4 --exclusive --ntasks-per-node=1 --signal=B:USR1@300 --requeue --open-mode=append
+export STOP_SIGNALS="SIGTERM SIGUSR1"
+trap 'scancel --signal=USR1 "$SLURM_JOB_ID"; timeout 240 tail --pid=$! -f /dev/null
+      squeue -h -j "$SLURM_JOB_ID" -t completing | grep -q . ||
+      scontrol requeue "$SLURM_JOB_ID"' USR1
+trap 'wait $!; exit' TERM
+srun env --ignore-signal=USR1 tierkeep run /scratch/gpt -- python train.py &
+wait $!; code=$?
+if squeue -h -j "$SLURM_JOB_ID" -t running -O PreemptTime | grep -q '[0-9]'; then
+    scontrol requeue "$SLURM_JOB_ID"
+fi
+exit $code
 """
 
 
@@ -86,8 +103,13 @@ def preempt(slurm: Slurm) -> None:
 
 
 def documented_with(command: str) -> str:
-    first_word = "torchrun" if "train.py" in command else "tierkeep run"
-    return re.sub(rf"(?s){first_word}.*train.py", command, documented())
+    return re.sub(r"(?s)torchrun.*train.py", command, documented())
+
+
+def restarts(job: Job) -> int:
+    found = re.search(r" Restarts=(\d+)", job.slurm.ask("scontrol", "show", "job", job.number))
+    assert found
+    return int(found[1])
 
 
 def test_preempted_job_saves_its_last_step_and_resumes_from_it(
@@ -118,7 +140,10 @@ def test_preempted_job_saves_its_last_step_and_resumes_from_it(
         ("grace", "torchrun", 143),
         ("no grace", "python", 0),
         ("no grace", "torchrun", 143),
+        ("grace", "traps", 143),
         ("time limit", "python", 143),
+        ("time limit", "torchrun", 143),
+        ("time limit", "traps", 143),
         ("scancel", "python", 143),
     ],
 )
@@ -128,6 +153,8 @@ def test_job_saves_under_slurms_defaults_and_is_requeued_unless_it_was_cancelled
     text = documented().replace("per-node=8", "per-node=1")
     if launcher == "python":
         text = documented_with("python train.py")
+    elif launcher == "traps":
+        text = WITH_TRAPS
     job = slurm.submit(
         script(tmp_path, text, tmp_path / "run"),
         "--nodes=2",
@@ -138,45 +165,55 @@ def test_job_saves_under_slurms_defaults_and_is_requeued_unless_it_was_cancelled
     if event == "scancel":
         slurm.ask("scancel", job.number)
     elif event == "time limit":
-        slurm.ask("scancel", "--batch", "--signal=USR1", job.number)
+        slurm.ask("scancel", *["--batch"][: launcher == "traps"], "--signal=USR1", job.number)
     else:
         preempt(slurm)
     assert job.wait_for_end() == ("" if event == "scancel" else "PENDING"), job.output()
     assert job.output().count("has closed") == 2, job.output()
+    assert restarts(job) == (event != "scancel")
+    is_ours = event in ("grace", "time limit") and launcher != "traps"
+    assert job.output().count("requeueing") == is_ours, job.output()
     stored = tierkeep.latest_step(tmp_path / "run")
     assert re.findall(r"stopped after (\d+)", job.output()) == [str(stored)] * 2
 
 
 def test_job_that_ends_by_itself_keeps_its_exit_code(slurm: Slurm, tmp_path: Path) -> None:
-    for code in (0, 1):
-        text = documented_with(f"sh -c 'exit {code}'")
+    finishes = "from tierkeep._job import launcher; launcher.begin(); launcher.finish()"
+    for code in (0, 3):
+        text = documented_with(f"python -c '{finishes}; exit({code})'")
         job = slurm.submit(script(tmp_path, text, tmp_path / "run"), "--nodes=2")
         slurm.until(lambda job=job: job.state() == "", "the job has left the queue")
         assert f" ExitCode={code}:0" in slurm.ask("scontrol", "show", "job", job.number)
 
 
-@pytest.mark.parametrize("step_ends_first", [False, True])
-def test_job_that_is_cancelled_during_its_stop_stays_so(
-    slurm: Slurm, tmp_path: Path, step_ends_first: bool
+@pytest.mark.parametrize("slurm", ["defaults"], indirect=True)
+@pytest.mark.parametrize("moment", ["before", "after"])
+def test_job_that_is_cancelled_during_its_requeue_stays_so(
+    slurm: Slurm, tmp_path: Path, moment: str
+) -> None:
+    """tierkeep has seen that the job is running, and `scancel` comes next to its request."""
+    cancel = 'scancel "$SLURM_JOB_ID"'
+    request = f'{shutil.which("scontrol")} "$@"'
+    first, second = (cancel, request) if moment == "before" else (request, cancel)
+    wrapper = tmp_path / "scontrol"
+    wrapper.write_text(f"#!/bin/sh\ntrap '' TERM\n{first}\n{second}\ntouch {tmp_path}/asked\n")
+    wrapper.chmod(0o755)
+    text = documented_with("python train.py").replace("export ", f"export PATH={tmp_path}:$PATH ")
+    job = slurm.submit(script(tmp_path, text, tmp_path / "run"), "--nodes=2")
+    job.wait_for_output("rank 1 at 100")
+    slurm.ask("scancel", "--signal=USR1", job.number)
+    slurm.until((tmp_path / "asked").exists, "both requests are sent")
+    assert job.wait_for_end() == "", job.output()
+
+
+def test_job_that_ignores_the_signal_is_requeued_before_its_time_limit(
+    slurm: Slurm, tmp_path: Path
 ) -> None:
     text = documented_with("sh -c 'echo training; sleep 600'")
-    if step_ends_first:  # The script goes on as if its own SIGTERM had yet to arrive.
-        text = text.replace("trap 'wait $!; exit' TERM", "trap : TERM")
-    text = text.replace("timeout 240", "echo stopping; timeout 240")
     job = slurm.submit(script(tmp_path, text, tmp_path / "run"), "--nodes=2")
-    job.wait_for_output("training")
-    slurm.ask("scancel", "--batch", "--signal=USR1", job.number)
-    job.wait_for_output("stopping")
-    slurm.ask("scancel", job.number)
-    assert job.wait_for_end() == ""
-
-
-def test_job_that_ignores_the_signal_is_requeued_too(slurm: Slurm, tmp_path: Path) -> None:
-    text = documented_with("sh -c 'echo training; sleep 600'").replace("timeout 240", "timeout 2")
-    job = slurm.submit(script(tmp_path, text, tmp_path / "run"), "--nodes=2")
-    job.wait_for_output("training")
-    slurm.ask("scancel", "--batch", "--signal=USR1", job.number)
-    slurm.until(lambda: job.state() == "PENDING", "the job is queued again")
+    slurm.until(lambda: job.output().count("training\n") == 2, "both tasks have started")
+    slurm.ask("scontrol", "update", f"JobId={job.number}", "TimeLimit=1")
+    assert job.wait_for_end() == "PENDING", job.output()
 
 
 def test_a_job_that_crashed_and_is_queued_again_finds_its_state_in_the_memory_of_the_node(

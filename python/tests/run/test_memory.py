@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from agents import COMMAND
 from processes import Process, python
 
 import tierkeep
@@ -79,6 +80,51 @@ def test_checkpoint_that_exists_only_in_ram_is_not_evicted(run: Path, tmp_path: 
     killed(run, "ram")
     assert not has_room(tmp_path / "new")
     assert tierkeep.load(run)["w"].sum() == 250_000
+
+
+def steps_in(ram: Path) -> list[int]:
+    return sorted(int(file.parts[-3]) for file in ram.glob("*/0*/*/*.safetensors"))
+
+
+def gc(run: object, *flags: str) -> str:
+    return subprocess.check_output([COMMAND, "gc", str(run), *flags], text=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["ram", "disk", "damaged"])
+def test_gc_frees_memory_only_if_the_disk_has_a_good_copy(run: Path, ram: Path, how: str) -> None:
+    killed(run, "ram" if how == "ram" else "disk")
+    if how == "damaged":
+        with max(run.glob("0*/*/*.safetensors")).open("r+b") as file:
+            file.seek(BYTES // 2)
+            file.write(b"damage")
+    before = steps_in(ram)
+    assert ("would free" in gc(run, "--dry-run")) == (how == "disk") and steps_in(ram) == before
+    gc(run)
+    assert steps_in(ram) == ([] if how == "disk" else before) and 3 in before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scheme", ["", "file://"])
+def test_memory_is_reclaimed_once_the_run_has_moved_on(
+    run: Path, ram: Path, tmp_path: Path, scheme: str
+) -> None:
+    script = TRAINS.replace("disk_every", "object_every") if scheme else TRAINS
+    python(script, f"{scheme}{run}", "ram", 2 * LIMIT).communicate("\n", 60)
+    assert 3 in steps_in(ram)
+    with tierkeep.Checkpointer(f"{scheme}{run}", ram_dir=tmp_path / "other-node") as ckpt:
+        ckpt.restore(state := {"w": torch.zeros(BYTES // 4)}, accept_older=True)
+        ckpt.save(4, state)
+    assert has_room(tmp_path / "new")
+
+
+@pytest.mark.slow
+def test_kept_step_stays_in_memory_until_the_disk_has_it(run: Path, ram: Path) -> None:
+    script = TRAINS.replace("disk_every=every", "keep_every=2")
+    python(script, run, "disk", LIMIT).communicate("\n", 60)
+    shutil.rmtree(run / f"{2:020}")
+    gc(run)
+    assert steps_in(ram) == [2]
 
 
 def test_a_live_run_keeps_its_memory(run: Path, tmp_path: Path) -> None:

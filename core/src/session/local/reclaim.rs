@@ -266,7 +266,8 @@ fn needed_beside(
             if matches!(how, Freeing::OnRequest { .. }) {
                 let stored = TierListing::of(&*tier, there)?;
                 for &rank in listings[0].manifests.iter().filter(|rank| stored.has(**rank)) {
-                    let verify = || reader.shard(there, rank).is_ok_and(|it| it.verify().is_empty());
+                    let verify =
+                        || reader.shard(there, rank).is_ok_and(|it| it.verify().is_empty());
                     if !*verified.entry((there.clone(), rank)).or_insert_with(verify) {
                         needed.insert(key.clone());
                     }

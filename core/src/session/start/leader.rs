@@ -188,7 +188,8 @@ fn create_record(
     storage.check_closed()?;
     storage.ownership.confirm()?;
     let known = if storage.peers.is_some() { StartInfo::KNEW_MAX } else { 0 };
-    let own_agents = storage.peers.iter().filter(|_| storage.has_job_agent && config.bucket.is_some());
+    let own_agents =
+        storage.peers.iter().filter(|_| storage.has_job_agent && config.bucket.is_some());
     draft.start = Some(StartInfo {
         job: plan.job.clone(),
         url: config.bucket.as_ref().map(|bucket| bucket.url.clone()),
