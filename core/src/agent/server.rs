@@ -22,6 +22,7 @@
 mod bucket_access;
 mod connection;
 mod damaged_chunks;
+mod detour;
 mod drain;
 mod files;
 mod handover;
@@ -269,7 +270,9 @@ impl AgentServer {
 
     /// Connects this agent with those of other nodes. Only the first call has an effect.
     pub fn meet(&self, network: Arc<dyn Network>) {
-        let _ = self.node.network.set(network);
+        let is_optional = self.node.cluster.optional_replicas.are_optional();
+        let add_detour = |network| detour::add(&self.peer_service, network);
+        self.node.network.get_or_init(|| if is_optional { add_detour(network) } else { network });
     }
 
     /// The agent's settings.

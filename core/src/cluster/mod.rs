@@ -23,11 +23,13 @@ pub(crate) mod answers;
 pub(crate) mod batch;
 pub(crate) mod convert;
 pub(crate) mod decisions;
+pub(crate) mod detour;
 #[cfg(test)]
 mod double;
 pub(crate) mod fetch;
 pub(crate) mod inventory;
 pub(crate) mod json;
+pub(crate) mod mailbox;
 pub(crate) mod members;
 pub(crate) mod notice;
 pub(crate) mod optional;
@@ -94,6 +96,11 @@ pub trait Network: Send + Sync + std::fmt::Debug {
     fn lost(&self) -> Vec<String>;
     /// The names of live nodes that are being drained. What they hold will soon be gone.
     fn leaving(&self) -> BTreeSet<String>;
+
+    /// Whether some live nodes can only be asked through the run's folder, and take no replicas.
+    fn is_split(&self) -> bool {
+        false
+    }
 
     /// When this agent's certificate expires, in ms since 1970.
     fn certificate_expiry(&self) -> Option<u64> {

@@ -118,6 +118,11 @@ impl Persister {
         self.peers.as_ref()?.lost_node()
     }
 
+    /// The nodes of the job that gossip does not show. They may only be cut off.
+    pub(crate) fn missing_nodes(&self) -> Vec<String> {
+        self.peers.iter().flat_map(|peers| peers.missing_nodes()).collect()
+    }
+
     /// The newest step of which all ranks have their replicas on other nodes.
     pub(crate) fn on_peers(&self) -> Option<u64> {
         self.peers.as_ref()?.complete().map(|key| key.step.0)

@@ -206,6 +206,14 @@ pub fn write_note(dest: &Path, bytes: &[u8]) -> Result<()> {
     })
 }
 
+/// Gives `dest` its content at once, for a file that need not survive a power cut.
+#[allow(clippy::disallowed_methods, reason = "nothing depends on the file after a crash")]
+pub(crate) fn publish_unsynced(dest: &Path, bytes: &[u8]) -> Result<()> {
+    let staged = dest.with_file_name(format!(".{}.part", writer_suffix()));
+    let written = fs::write(&staged, bytes).and_then(|()| fs::rename(&staged, dest));
+    written.inspect_err(|_| drop(remove(&staged))).at("write", dest)
+}
+
 /// Gives each file at or below `from` a second name at or below `to`, unless that name is taken.
 #[allow(clippy::disallowed_methods, reason = "the files are synced, and so is each new directory")]
 pub(crate) fn link_tree(from: &Path, to: &Path) -> Result<()> {

@@ -1,10 +1,13 @@
 """A job on a shared folder that has asked for no protection gets the best one that fits."""
 
+import itertools
 import shutil
 
 import pytest
 from nodes_job import Job, agents, assert_nothing_is_left, cluster
 from polling import until
+
+import tierkeep
 
 pytestmark = pytest.mark.system
 
@@ -97,6 +100,28 @@ def test_firewall_costs_one_warning_and_the_next_start_tries_again(lab, protocol
         assert [f"by {protocol.upper()}" in line for line in warnings(job)] == [True] * is_blocked
         assert all(bool(agents(node)) != is_blocked for node in nodes)
         job.close()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("protocols", [["tcp"], ["udp"], ["tcp", "udp"]], ids="+".join)
+def test_steps_are_stored_while_a_firewall_separates_running_agents(lab, protocols):
+    def firewall(action):
+        for node, protocol in itertools.product(lab.nodes[:2], protocols):
+            node.run("ip", "rule", action, "ipproto", protocol, "dport", "9180", "prohibit")
+
+    job, steps = started(lab.nodes[:2], TIERKEEP_JOB_PORTS="9180"), itertools.count(100, 100)
+    job.save(next(steps), "peer")
+    firewall("add")
+
+    def is_reported():
+        job.save(next(steps), "disk")
+        return any("cannot reach each other" in line for line in warnings(job))
+
+    until(is_reported, "the warning")
+    for step in itertools.islice(steps, 5):
+        job.save(step, "disk")
+    job.close()
+    assert tierkeep.steps(lab.run)[-1].step == step
 
 
 @pytest.mark.sample(1)

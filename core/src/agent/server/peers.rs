@@ -44,7 +44,7 @@ pub(super) struct PeerService {
 }
 
 impl PeerService {
-    fn answer(&self, request: wire::Request) -> wire::Reply {
+    pub(super) fn answer(&self, request: wire::Request) -> wire::Reply {
         let from = request.from.clone();
         let answer = self.answer_peer(request).unwrap_or_else(|e| {
             tracing::debug!("refused a request from {from:?}: {}", e.chain());

@@ -34,7 +34,7 @@ pub(super) fn check_room_for_further_slots(run: LocalRun<'_>) -> Result<()> {
 }
 
 impl AgentServer {
-    /// Nobody has asked for this job's agents or replicas. Call this before the agent serves anybody.
+    /// Nobody has asked for this job's agents or replicas. Call this before [`meet`](Self::meet).
     pub fn make_replicas_optional(&self) {
         self.node.cluster.optional_replicas.make_optional();
     }

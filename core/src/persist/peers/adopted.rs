@@ -32,6 +32,12 @@ impl PeerLane {
         step: u64,
         deadline: &Deadline,
     ) -> Result<(Option<String>, Vec<PeerReceipt>)> {
+        if self.peers.network.is_split() {
+            return Err(Error::unavailable(
+                "the job's agents cannot reach each other, so it saves without replicas, through the \
+                 shared folder. Check the network and the firewall between its nodes",
+            ));
+        }
         let mut shards = Vec::new();
         for rank in self.context.own_shards(step)? {
             let gone = || Error::unavailable("a newer step replaced it in RAM");

@@ -22,9 +22,10 @@ use crate::{
 };
 
 impl PeerLane {
-    /// True if too few nodes are alive for the replicas, and this lane has stopped waiting for more.
+    /// True if too few nodes can take the replicas, and this lane has stopped waiting for more.
     pub(in crate::persist) fn lacks_nodes(&self) -> bool {
-        self.has_trouble() && self.peers.members().alive.len() <= self.replicas
+        let are_few = self.peers.members().alive.len() <= self.replicas;
+        self.has_trouble() && (are_few || self.peers.network.is_split())
     }
 
     /// The name of this node.
@@ -36,12 +37,13 @@ impl PeerLane {
         self.peers.members().alive.len() > 1
     }
 
-    /// True if too few nodes are alive because a holder outside the job is gone.
+    /// True if too few nodes are alive because a holder outside the job is gone, or the network is split.
     pub(super) fn has_lost_holders(&self) -> bool {
         let alive = &self.peers.members().alive;
-        alive.len() <= self.replicas
-            && self.lost_node().is_none()
-            && !locked(&self.state).holders.is_subset(alive)
+        self.peers.network.is_split()
+            || (alive.len() <= self.replicas
+                && self.lost_node().is_none()
+                && !locked(&self.state).holders.is_subset(alive))
     }
 
     /// The nodes that take this rank's replicas, the next node of the job, and one that is gone.

@@ -33,10 +33,16 @@ pub(super) struct Refusal {
 }
 
 impl PeerLane {
-    /// A node of the job whose agent is gone.
+    /// A node of the job whose agent is gone. While the network is split, gossip cannot tell.
     pub(in crate::persist) fn lost_node(&self) -> Option<String> {
+        self.missing_nodes().next().filter(|_| !self.peers.network.is_split())
+    }
+
+    /// The nodes of the job that gossip does not show.
+    pub(in crate::persist) fn missing_nodes(&self) -> impl Iterator<Item = String> {
         let members = self.peers.members();
-        self.node.nodes.get()?.keys().find(|node| !members.alive.contains(*node)).cloned()
+        let nodes = self.node.nodes.get().into_iter().flat_map(|nodes| nodes.keys());
+        nodes.filter(move |node| !members.alive.contains(*node)).cloned()
     }
 
     /// The step that the other nodes store if one is lost: the newest with replicas, or else the one that
@@ -70,7 +76,10 @@ impl PeerLane {
         let clock = &*self.context.clock;
         {
             let state = locked(&self.state);
-            if self.replicas == 0 || self.protected().as_ref() != Some(key) {
+            if self.replicas == 0
+                || self.peers.network.is_split()
+                || self.protected().as_ref() != Some(key)
+            {
                 return false;
             }
             if state.refusal.as_ref().is_some_and(|last| last.until.left(clock).is_some()) {
