@@ -77,7 +77,7 @@ pub fn add_common(root: &Path) -> usize {
     number
 }
 
-/// Creates a directory that all machines see as NFS. It has no client caches, and never fails.
+/// Creates a directory that all machines see as NFS. It has no client caches.
 pub fn add_file_server(root: &Path) {
     fs::create_dir_all(root).unwrap();
     with(|os| os.file_server = Some(root.into()));
@@ -86,6 +86,19 @@ pub fn add_file_server(root: &Path) {
 pub(super) fn is_on_file_server(path: &[u8]) -> bool {
     let path = Path::new(OsStr::from_bytes(path));
     with(|os| os.file_server.as_ref().is_some_and(|root| path.starts_with(root)))
+}
+
+/// While the file server hangs, no machine can resolve, open, list or change a path on it. Files that are
+/// open still work.
+pub fn set_file_server_hanging(is_hanging: bool) {
+    with(|os| os.is_file_server_hanging = is_hanging);
+}
+
+pub(super) fn wait_for_file_server(path: &CStr) {
+    let hangs = || with(|os| os.is_file_server_hanging);
+    while hangs() && machine().is_some() && is_on_file_server(path.to_bytes()) {
+        sleep(Duration::from_millis(50 + below(100) as u64));
+    }
 }
 
 pub fn set_health(machine: usize, health: Health) {

@@ -215,6 +215,7 @@ hooks! {
         disk::write_error(fd).map_or_else(|| real::pwrite64(fd, bytes, len, at), |errno| fail(errno))
     }
     fn open64(path: *const c_char, flags: c_int, mode: c_uint) -> c_int {
+        disk::wait_for_file_server(CStr::from_ptr(path));
         if disk::has_failed(CStr::from_ptr(path)) {
             return fail(libc::EIO) as c_int;
         }
@@ -250,13 +251,23 @@ hooks! {
         change(AT_FDCWD, path, || real::symlink(text, path))
     }
     fn statfs64(path: *const c_char, about: *mut libc::statfs64) -> c_int {
+        disk::wait_for_file_server(CStr::from_ptr(path));
         let result = real::statfs64(path, about);
         if result == 0 && disk::is_on_file_server(CStr::from_ptr(path).to_bytes()) {
             (*about).f_type = libc::NFS_SUPER_MAGIC;
         }
         result
     }
+    fn realpath(path: *const c_char, into: *mut c_char) -> *mut c_char {
+        disk::wait_for_file_server(CStr::from_ptr(path));
+        real::realpath(path, into)
+    }
+    fn readlink(path: *const c_char, into: *mut c_char, len: usize) -> isize {
+        disk::wait_for_file_server(CStr::from_ptr(path));
+        real::readlink(path, into, len)
+    }
     fn opendir(path: *const c_char) -> *mut c_void {
+        disk::wait_for_file_server(CStr::from_ptr(path));
         if super::below(8) == 0 {
             give_way();
         }
@@ -279,6 +290,7 @@ unsafe fn fail(errno: c_int) -> isize {
 
 /// Makes a call that changes `path`, unless its disk is read-only.
 unsafe fn change(dir: c_int, path: *const c_char, call: impl FnOnce() -> c_int) -> c_int {
+    disk::wait_for_file_server(CStr::from_ptr(path));
     if disk::is_read_only(dir, CStr::from_ptr(path)) { fail(libc::EROFS) as c_int } else { call() }
 }
 

@@ -87,6 +87,7 @@ struct Os {
     sockets: sockets::Sockets,
     disks: Vec<disk::Disk>,
     file_server: Option<std::path::PathBuf>,
+    is_file_server_hanging: bool,
     payload_time: Duration,
     slow_machine: Option<usize>,
     /// The process of the next new thread, if that is not the process of its parent.
@@ -123,6 +124,7 @@ pub fn boot(seed: u64) {
         sockets: sockets::Sockets::default(),
         disks: Vec::new(),
         file_server: None,
+        is_file_server_hanging: false,
         payload_time: Duration::ZERO,
         slow_machine: None,
         forks: None,

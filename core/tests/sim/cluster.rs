@@ -69,6 +69,8 @@ pub struct State {
     /// The shared folder or the bucket that has the runs, if the nodes' own disks do not.
     pub common_root: Option<PathBuf>,
     pub agents: Agents,
+    /// The job has not asked for its agents.
+    pub are_agents_optional: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -176,6 +178,9 @@ impl Cluster {
                 _ => (AgentServer::open(settings), self.disk(node).join("agent")),
             };
             let (agent, listener) = opened.unwrap();
+            if self.state().are_agents_optional {
+                agent.make_replicas_optional();
+            }
             agent.meet(Arc::new(Link { cluster: self, node, since: os::now() }));
             agent.list_runs_in(state_dir).unwrap();
             let serving = agent.clone();

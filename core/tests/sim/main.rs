@@ -119,6 +119,17 @@ mod slow {
     }
 
     #[test]
+    fn hanging_file_server_costs_no_step_in_ram() {
+        seeds::check(4, usize::MAX, requeue::optional_parts::run_hang);
+    }
+
+    #[test]
+    fn job_with_default_agents_stores_no_less_than_one_without() {
+        use requeue::optional_parts::{judge, run_partition};
+        seeds::check_pairs(1, 2, run_partition, judge);
+    }
+
+    #[test]
     fn step_that_status_shows_as_recoverable_can_really_be_resumed() {
         seeds::check_from(FIRST, 3, usize::MAX, claims::run);
     }

@@ -3,6 +3,7 @@
 
 mod ledger;
 pub mod one_more_tier;
+pub mod optional_parts;
 mod policy;
 pub mod retention;
 pub mod rivals;
