@@ -420,3 +420,46 @@ fn step_that_was_deleted_from_a_shared_folder_stays_deleted() {
         assert!(cluster.on_disk().iter().all(|(step, _)| *step != 6));
     }
 }
+
+/// Stores the step that a dead job has left in the RAM of `node`. `meanwhile` runs before the first copy.
+fn store_last_step(cluster: &Cluster, node: usize, meanwhile: impl Fn()) -> tierkeep::Result<()> {
+    let config = cluster.configs(&[node]).next().unwrap();
+    tierkeep::store_last_step(&config, &|_| meanwhile())
+}
+
+#[test]
+fn two_nodes_finish_the_last_step_of_a_dead_job_in_any_order() {
+    for at_once in [false, true] {
+        let cluster = Cluster::new();
+        cluster.kill_after(&[0, 1], 5);
+        let other = || store_last_step(&cluster, 1, || ()).unwrap();
+        store_last_step(&cluster, 0, || at_once.then(other).unwrap_or(())).unwrap();
+        assert_eq!(cluster.on_disk(), [(3, true), (5, at_once)]);
+        other();
+        (0..2).for_each(|node| cluster.wipe(node));
+        assert_eq!(resume_all(&cluster.open(&[0, 1])), 5);
+    }
+}
+
+#[test]
+fn last_step_of_a_dead_job_gets_no_seal_if_its_memory_vanishes() {
+    let cluster = Cluster::new();
+    cluster.kill_after(&[0, 1], 5);
+    store_last_step(&cluster, 0, || ()).unwrap();
+    let error = store_last_step(&cluster, 1, || cluster.wipe(1)).unwrap_err();
+    assert!(error.chain().contains("step 5"), "{}", error.chain());
+    assert_eq!(cluster.on_disk(), [(3, true), (5, false)]);
+    assert_eq!(resume_all(&cluster.open(&[0, 1])), 3);
+}
+
+#[test]
+fn last_step_of_a_dead_job_is_not_stored_after_a_rollback() {
+    let cluster = Cluster::new();
+    cluster.kill_after(&[0, 0], 5);
+    let roll_back = || {
+        let request = Target::Rollback(Named::step(3)).strict();
+        on_all(&cluster.open(&[1, 1]), |ckpt| drop(ckpt.begin(&request).unwrap()));
+    };
+    store_last_step(&cluster, 0, roll_back).unwrap();
+    assert_eq!(cluster.on_disk(), [(3, true)]);
+}

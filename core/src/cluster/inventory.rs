@@ -248,6 +248,16 @@ impl Inventory {
         places
     }
 
+    /// The same for one rank.
+    pub(crate) fn holders_of(&self, key: &CheckpointKey, rank: Rank) -> Vec<(String, TierKind)> {
+        let in_tier = |kind| {
+            let found = self.contents(kind).checkpoints.get(key);
+            let nodes = found.and_then(|found| found.shards.get(&rank)).into_iter().flatten();
+            nodes.map(move |node| (self.nodes[*node].clone(), kind))
+        };
+        [TierKind::Ram, TierKind::Disk].into_iter().flat_map(in_tier).collect()
+    }
+
     /// For each rank, the newest step in one tier of each node.
     pub(crate) fn newest_shards(&self, kind: TierKind) -> BTreeMap<(Rank, &str), u64> {
         let mut newest = BTreeMap::new();

@@ -20,7 +20,6 @@ mod catch_up;
 mod closed_ranks;
 mod collector;
 mod commit;
-mod lost_ranks;
 mod progress;
 mod queue;
 mod scrub;
@@ -35,6 +34,7 @@ use super::{
     activity,
     context::{PersistContext, Turn},
     ledger::{Event, Source},
+    lost_ranks::Rescue,
     outcome::Outcome,
     plan::free::{LaneView, Round},
     save::{Level, Save},
@@ -70,6 +70,7 @@ pub(super) struct BucketLane {
     settings: Bucket,
     /// Locked for moments only, and before the ledger.
     state: Mutex<BucketProgress>,
+    pub(super) rescue: Mutex<Rescue>,
     /// Of uploads that take the place of the disk.
     failures: Failures,
 }
@@ -87,8 +88,8 @@ impl BucketLane {
         if let Some(step) = first {
             context.apply(Event::ParentWaits(step));
         }
-        let state = Mutex::default();
-        Self { context, shards, tier, settings, state, failures: Failures::default() }
+        let (state, rescue, failures) = Default::default();
+        Self { context, shards, tier, settings, state, rescue, failures }
     }
 
     /// Continues with the upload that an earlier owner of this start was at.

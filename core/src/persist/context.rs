@@ -14,9 +14,10 @@ use std::{
 
 use super::{
     awaited::AwaitedUploads,
-    earlier::{EarlierSteps, ShardSources},
+    earlier::EarlierSteps,
     kept::{KeptSteps, Reason},
     ledger::{Event, LockedLedger, Schedule, SharedLedger, Source},
+    locate::ShardSources,
     plan::Planner,
     turns::{Thread, Turns},
     waits::Waits,

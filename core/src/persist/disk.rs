@@ -18,7 +18,6 @@ mod deleted;
 mod elsewhere;
 mod failed;
 mod full;
-mod lost_ranks;
 mod protected;
 mod replica;
 mod rescued;
@@ -36,13 +35,14 @@ use std::{
 };
 
 pub(crate) use self::capacity::Capacity;
-pub(crate) use self::lost_ranks::RescueStage;
 use self::{checksum::ChunkCheck, replica::DiskReplica, unreplicated::OwnReport};
 use super::{
     activity,
     context::PersistContext,
     disk_replicas::stand_in::StandIn,
+    finish::Finish,
     ledger::{Event, Source, Stage},
+    lost_ranks::Rescue,
     outcome::Outcome,
     peers::PeerLane,
     save::Level,
@@ -51,17 +51,14 @@ use super::{
 };
 use crate::{
     catalog::{
-        commit::{Gathered, TierListing, gather, publish_shard},
+        commit::{TierListing, publish_shard},
         holds::Metas,
         retention::drop_shard,
         survey::RepeatedSurvey,
     },
     cluster::decisions::{Lane, RankProgress},
     error::{Error, Result},
-    format::{
-        manifest::replicated::differences_in_words,
-        paths::{CheckpointKey, TOMBSTONE},
-    },
+    format::paths::{CheckpointKey, TOMBSTONE},
     ids::{Rank, Step},
     restore::priority::RESTORES,
     tier::{Access, Payload, fallback::is_broken, payload::ObservedPayload},
@@ -105,7 +102,6 @@ struct DiskState {
     unreplicated: BTreeMap<u64, DiskTransfer>,
     /// The last step that the agents have sealed without a lost rank.
     rescued: Option<u64>,
-    rescue: RescueStage,
     /// This start has recorded that it has a complete checkpoint (`attempt::join`).
     joined: bool,
     /// Its record and claim are durable.
@@ -148,6 +144,7 @@ pub(super) struct DiskLane {
     replica: Option<DiskReplica>,
     stand_in: Mutex<Option<StandIn>>,
     state: Mutex<DiskState>,
+    pub(super) rescue: Mutex<Rescue>,
     /// Used if other tiers take the place of the disk. Otherwise each failed step is an error.
     failures: Failures,
 }
@@ -161,8 +158,8 @@ impl DiskLane {
         parent_waits: bool,
     ) -> Self {
         let state = Mutex::new(DiskState { parent_waits, ..DiskState::default() });
-        let (replica, stand_in, failures) = Default::default();
-        Self { context, shards, peers, replica, stand_in, state, failures }
+        let (replica, stand_in, rescue, failures) = Default::default();
+        Self { context, shards, peers, replica, stand_in, state, rescue, failures }
     }
 
     /// Continues with the step that the ranks are copying, after this rank's owner died.
@@ -375,10 +372,7 @@ impl DiskLane {
             let payload = ObservedPayload::new(&shard.payload, on_block)
                 .with_access(Access::of_manifest(&shard.manifest));
             let receipt = disk.put(&name, &payload)?;
-            self.check_fence()?;
-            if self.context.lifecycle.is_fenced() {
-                return Err(Error::Fenced { why: "a newer start of this run has begun".into() });
-            }
+            self.require_no_fence()?;
             publish_shard(disk, &shard.identity, &shard.manifest, receipt)?;
             let took = self.context.clock.monotonic().saturating_sub(begun);
             let counters = &self.context.event_log.counters;
@@ -436,25 +430,17 @@ impl DiskLane {
         if self.is_sealed(&key)? {
             return self.was_sealed(step, &key).map(|()| true);
         }
-        let others = self.context.other_savers(step)?;
-        let savers = others.as_deref().unwrap_or(&self.context.config.savers);
-        match gather(&*self.context.disk, &key, savers)? {
-            Gathered::Complete(_) if self.waits_for_replicas(step) => Ok(false),
-            Gathered::Complete(complete) => {
-                self.check_fence()?;
-                if !self.context.lifecycle.is_fenced() {
-                    self.record_complete(&key)?;
-                    complete.seal(&*self.context.disk)?;
-                    self.was_sealed(step, &key)?;
-                }
-                Ok(true)
-            }
-            Gathered::Differ(list) => self.give_up(step, &differences_in_words(&list).into()),
-            Gathered::Deleted => {
-                self.fail(step, &"the checkpoint is being deleted".into());
-                Ok(true)
-            }
-            Gathered::Missing(missing) => self.wait_for(step, &missing, &deadline),
+        if self.waits_for_replicas(step) {
+            return Ok(false);
+        }
+        let fence = || self.require_no_fence().and_then(|()| self.record_complete(&key));
+        let finish = Finish { key: &key, tier: &*self.context.disk, fence };
+        match finish.seal_if_complete(&self.context.savers_of(step)?) {
+            Ok(missing) if missing.is_empty() => self.was_sealed(step, &key).map(|()| true),
+            Ok(missing) => self.wait_for(step, &missing, &deadline),
+            Err(Error::Broken { why, .. }) => self.give_up(step, &why.into()),
+            Err(Error::Fenced { .. }) if self.context.lifecycle.is_fenced() => Ok(true),
+            Err(e) => Err(e),
         }
     }
 

@@ -5,7 +5,7 @@
 //! their shards (`in_charge`) and where those are (`sources`), but not when they are copied (the lanes).
 
 mod backlog;
-pub(super) mod in_charge;
+mod in_charge;
 pub(crate) mod progress;
 mod sources;
 
@@ -14,12 +14,8 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use super::kept::Reason;
-use crate::{
-    cluster::{Peers, inventory::Inventory},
-    format::paths::{AttemptDir, CheckpointKey},
-    tier::Tier,
-};
+use super::{kept::Reason, locate::Locator};
+use crate::format::paths::{AttemptDir, CheckpointKey};
 
 /// What a rank knows about the checkpoints of earlier starts.
 #[derive(Default)]
@@ -28,6 +24,10 @@ pub(crate) struct EarlierSteps {
     pub(super) parent_has_other_savers: bool,
     /// The saving ranks of earlier starts, as far as they were read.
     savers: Mutex<BTreeMap<AttemptDir, Arc<[u32]>>>,
+    /// The last search, if it has succeeded. The next one for the same checkpoint asks no node again.
+    search: Mutex<Option<Locator>>,
+    /// Locked while a shard is copied to this node.
+    copying: Mutex<()>,
 }
 
 impl EarlierSteps {
@@ -45,24 +45,4 @@ pub(crate) struct BacklogStep {
     pub(crate) for_bucket: bool,
     /// All ranks know of it. If not, the leader uploads it from disk (`bucket::catch_up`).
     pub(crate) is_shared: bool,
-}
-
-/// Where shards may be, besides this node.
-pub(crate) struct ShardSources {
-    peers: Option<Peers>,
-    bucket: Option<Arc<dyn Tier>>,
-    /// What all nodes had when they were last asked for a shard of this checkpoint.
-    inventory: Mutex<Option<(CheckpointKey, Arc<Inventory>)>>,
-    /// Locked while a shard is copied to this node.
-    copying: Mutex<()>,
-}
-
-impl ShardSources {
-    pub(super) fn bucket(&self) -> Option<&dyn Tier> {
-        self.bucket.as_deref()
-    }
-
-    pub(crate) fn new(peers: Option<Peers>, bucket: Option<Arc<dyn Tier>>) -> Self {
-        Self { peers, bucket, inventory: Mutex::default(), copying: Mutex::default() }
-    }
 }

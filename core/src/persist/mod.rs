@@ -8,6 +8,7 @@
 //! - `persist::ledger`: how far each step is in each tier
 //! - `persist::plan`: what follows from that, without I/O: what is due, owed and next, and which slot is free
 //! - `persist::disk`, `persist::peers`, `persist::bucket`: one lane a tier, each with its own thread
+//! - `persist::finish`: how a step gets its last shards and its seal, in a round or outside one
 //! - `persist::outcome`: what the trainer learns of it
 //!
 //! ```text
@@ -41,10 +42,13 @@ mod disk;
 pub(crate) mod disk_replicas;
 mod drain;
 pub(crate) mod earlier;
+pub(crate) mod finish;
 mod follower;
 mod idle;
 pub(crate) mod kept;
 pub(crate) mod ledger;
+pub(crate) mod locate;
+mod lost_ranks;
 pub(crate) mod only_slot;
 pub(crate) mod outage;
 pub(crate) mod peers;
@@ -65,7 +69,7 @@ mod waits;
 use std::sync::{Arc, Mutex};
 
 pub(crate) use self::disk::Capacity;
-pub(crate) use self::disk::RescueStage;
+pub(crate) use self::lost_ranks::RescueStage;
 use self::{
     bucket::{BucketLane, BucketTarget},
     context::{PersistContext, Turn},
@@ -297,12 +301,7 @@ impl Persister {
 
     /// The loop of the thread that uploads to the bucket.
     pub(crate) fn run_to_bucket(&self) {
-        let Some(bucket) = &self.bucket else { return };
-        bucket.run(|| {
-            if let Some(peers) = &self.peers {
-                bucket.rescue(peers.surviving_step(), || peers.surviving_ranks());
-            }
-        });
+        self.bucket.iter().for_each(|bucket| bucket.run(|| self.upload_for_lost_ranks()));
     }
 
     /// The loop of the thread that checks the shards in the bucket.
@@ -342,7 +341,7 @@ impl Persister {
             self.watch_promoted(),
             Ok(self.disk.keep_protected()),
             Ok(self.write_only_slot()),
-            Ok(self.disk.write_for_lost_ranks()),
+            Ok(self.write_for_lost_ranks()),
             self.disk.watch_rescue(),
             Ok(self.disk.retry()),
             self.disk.join(),

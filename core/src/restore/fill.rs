@@ -191,13 +191,8 @@ impl ShardRestore {
         let all: Vec<usize> = (0..plan.chunks()).filter(|c| plan.wants(*c)).collect();
         // SAFETY: the caller upholds the contract of `fill`.
         let mut left = unsafe { self.read_copies(&plan, all, threads) };
-        let is_worth_another_try = if left.chunks.is_empty() {
-            false
-        } else if left.retired {
-            self.add_new_copies()? || self.add_further_copies()?
-        } else {
-            self.fetch() || self.add_further_copies()?
-        };
+        let is_worth_another_try = !left.chunks.is_empty()
+            && ((!left.retired && self.fetch()) || self.add_more_copies(left.retired)?);
         if is_worth_another_try {
             // SAFETY: the caller upholds the contract of `fill`.
             left = unsafe { self.read_copies(&plan, left.chunks, threads) };
@@ -230,17 +225,10 @@ impl ShardRestore {
         true
     }
 
-    /// Adds copies that are further away to those that this restore reads.
-    fn add_further_copies(&mut self) -> Result<bool> {
-        let found = self.from.add_further_copies()?;
-        self.read.resize_with(self.from.copies.len(), Read::default);
-        Ok(found)
-    }
-
-    /// Adds copies that were made since this restore began. A job frees memory when its disk has the
-    /// checkpoint, also while another rank reads from there.
-    fn add_new_copies(&mut self) -> Result<bool> {
-        let found = self.from.add_new_copies()?;
+    /// Adds copies to those that this restore reads. A job frees memory when its disk has the checkpoint,
+    /// also while another rank reads from there.
+    fn add_more_copies(&mut self, has_moved: bool) -> Result<bool> {
+        let found = self.from.add_more_copies(has_moved)?;
         self.read.resize_with(self.from.copies.len(), Read::default);
         Ok(found)
     }

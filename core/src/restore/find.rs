@@ -115,9 +115,8 @@ impl ShardReader {
     pub(crate) fn with(&self, more: impl IntoIterator<Item = Found>, place: &str) -> Result<Self> {
         let mut all = self.clone();
         let mut silent = None;
-        for mut found in more {
-            found.good.retain(|copy| copy.bytes.as_slice() == self.manifest_bytes());
-            all.add_copies(found.tiers, found.good);
+        for found in more {
+            all.add_copies((found.tiers, found.good));
             silent = silent.or(found.silent);
         }
         let what = format!("{}'s shard of {} {place}", self.rank, self.key);

@@ -21,7 +21,7 @@ use std::{
     },
 };
 
-use super::sources::{MoreCopies, RepairService, RestoreEnd};
+use super::sources::{Copies, MoreCopies, RepairService, RestoreEnd};
 use crate::{
     catalog::{
         copies::{BadCopy, ShardCopy},
@@ -226,41 +226,33 @@ impl ShardReader {
         Error::Lost { step: self.key.step, rank: self.rank, why: damaged.join("; ") }
     }
 
-    /// Looks for copies further away, as in a bucket, and adds them. Returns false if
-    /// there is nowhere else to look.
-    pub(super) fn add_further_copies(&mut self) -> Result<bool> {
+    /// Looks for more copies, because the known ones are not enough. If the shard `has_moved`, the tiers
+    /// that had none come first, and otherwise those further away, such as a bucket. Returns false if there
+    /// is nothing more to try.
+    pub(super) fn add_more_copies(&mut self, has_moved: bool) -> Result<bool> {
+        let before = self.copies.len();
+        let shards = self.other_shards.as_ref().filter(|_| has_moved);
+        let found = match shards.map_or(Ok(Vec::new()), |shards| shards.find(&[self.rank])) {
+            // By kind, because an agent's error has only that.
+            Err(e) if matches!(e.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => Vec::new(),
+            found => found?,
+        };
+        for Self { tiers, mut copies, .. } in found {
+            let known: Vec<_> = (0..self.copies.len()).map(|copy| self.tier(copy).kind()).collect();
+            copies.retain(|copy| !known.contains(&tiers[copy.tier].kind()));
+            self.add_copies((tiers, copies));
+        }
+        if self.copies.len() > before {
+            return Ok(true);
+        }
         let Some(further) = self.more_copies.take() else { return Ok(false) };
-        let (tiers, mut copies) = further.find()?;
-        copies.retain(|copy| copy.bytes.as_slice() == self.manifest_bytes());
-        self.add_copies(tiers, copies);
+        self.add_copies(further.find()?);
         Ok(true)
     }
 
-    /// Looks for copies in tiers that had none when this shard was found, and adds them. Returns false if
-    /// there are none.
-    pub(super) fn add_new_copies(&mut self) -> Result<bool> {
-        let Some(shards) = &self.other_shards else { return Ok(false) };
-        let found = match shards.find(&[self.rank]) {
-            Ok(found) => found,
-            Err(e) if matches!(e.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => {
-                return Ok(false); // By kind, because an agent's error has only that.
-            }
-            Err(e) => return Err(e),
-        };
-        let before = self.copies.len();
-        for Self { tiers, mut copies, .. } in found {
-            let known: Vec<_> = (0..self.copies.len()).map(|copy| self.tier(copy).kind()).collect();
-            copies.retain(|copy| {
-                copy.bytes.as_slice() == self.manifest_bytes()
-                    && !known.contains(&tiers[copy.tier].kind())
-            });
-            self.add_copies(tiers, copies);
-        }
-        Ok(self.copies.len() > before)
-    }
-
-    /// Adds copies, to be read after those that are known already.
-    pub(crate) fn add_copies(&mut self, tiers: Vec<Arc<dyn Tier>>, copies: Vec<ShardCopy>) {
+    /// Adds the copies that have this shard's manifest, to be read after those that are known already.
+    pub(super) fn add_copies(&mut self, (tiers, mut copies): Copies) {
+        copies.retain(|copy| copy.bytes.as_slice() == self.manifest_bytes());
         let first = self.tiers.len();
         self.tiers.extend(tiers);
         self.copies.extend(copies.into_iter().map(|c| ShardCopy { tier: first + c.tier, ..c }));
@@ -379,12 +371,17 @@ impl ShardReader {
         let find = || {
             let mut further = self.clone();
             // The shard may have moved from its slot to the disk since it was found.
-            if let Err(e) = further.add_new_copies() {
-                tracing::debug!("could not look for new copies of {}: {}", self.key, e.chain());
+            for has_moved in [true, false] {
+                if let Err(e) = further.add_more_copies(has_moved) {
+                    tracing::debug!(
+                        "could not look for more copies of {}: {}",
+                        self.key,
+                        e.chain()
+                    );
+                }
             }
-            further.add_further_copies().ok()?;
             further.copies.drain(..self.copies.len());
-            Some(Box::new((further, Opened::default())))
+            (!further.copies.is_empty()).then(|| Box::new((further, Opened::default())))
         };
         read(self, opened).or_else(|e| match opened.further.get_or_init(find) {
             Some(further) => read(&further.0, &further.1).or(Err(e)),

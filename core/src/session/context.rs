@@ -14,8 +14,12 @@ use crate::{
     cluster::Peers,
     config::Config,
     error::{Error, Result},
+    format::paths::CheckpointKey,
     ids::Id,
-    persist::disk_replicas::DiskReplicaTarget,
+    persist::{
+        disk_replicas::DiskReplicaTarget,
+        locate::{Locator, ShardSources},
+    },
     tier::{Tier, disk::DiskTier, memory::slots::SlotPool},
     util::{
         clock::SharedClock,
@@ -109,6 +113,21 @@ impl RankStorage {
     /// True if the job's ranks may be on several nodes that do not see each other's directories.
     pub(crate) fn is_spread(&self) -> bool {
         self.peers.is_some() && !self.config.is_lone()
+    }
+
+    pub(crate) fn sources(&self) -> ShardSources {
+        ShardSources {
+            here: [self.ram.clone(), self.disk.clone()],
+            peers: self.peers.clone(),
+            bucket: self.bucket.clone(),
+            event_log: self.event_log.clone(),
+            nonce: self.nonce,
+        }
+    }
+
+    /// Begins a search for the shards of `key`.
+    pub(crate) fn locator(&self, run_id: Id, key: &CheckpointKey) -> Locator {
+        Locator::new(self.sources(), run_id, key)
     }
 
     /// How many replicas of each shard other nodes should hold.

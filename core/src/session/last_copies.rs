@@ -6,6 +6,7 @@
 //! - Only a step of the run's current history is stored, and only if all its ranks had saved it.
 //! - Each node writes its own shards, under their ranks' locks. The node that finds all shards seals the
 //!   step, and uploads it.
+//! - Nothing is stored after a newer start has begun.
 //! - RAM stays as it is.
 
 use std::{sync::Arc, time::Duration};
@@ -13,13 +14,14 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     catalog::{
         attempt::Attempts,
-        commit::{Gathered, TierListing, gather},
+        commit::TierListing,
+        resume::Target,
         survey::{InBucket, in_bucket, survey},
     },
     cluster::decisions::Decisions,
     config::Config,
-    error::Result,
-    format::paths::CheckpointKey,
+    error::{Error, Result},
+    persist::finish::{Finish, check_fence, step_to_finish},
     restore::{
         copy::{copy_out, copy_shard},
         reader::Reader,
@@ -37,7 +39,26 @@ use crate::{
 /// A tier has failed, RAM has no good copy, or a live process has one of the ranks.
 pub fn store_last_step(config: &Config, begin: &dyn Fn(u64)) -> Result<()> {
     let ram: Arc<dyn Tier> = Arc::new(MemoryTier::reader(&config.ram_dir()));
-    let Some((key, savers)) = newest_complete(config, &*ram)? else { return Ok(()) };
+    let mut found = survey(&[&*ram])?;
+    found.retain(|it| !it.listings[0].manifests.is_empty());
+    if found.is_empty() {
+        return Ok(());
+    }
+    let attempts = Attempts::load(&[&DiskTier::reader(&config.home())])?;
+    let Some(last) = attempts.newest() else { return Ok(()) };
+    let decisions = Decisions::new(&config.home(), &last.attempt, false);
+    let on_all_nodes = decisions.progress.complete_in_ram(&last.savers)?;
+    // The step that the job has resumed from is complete anyway.
+    found.retain(|it| {
+        !it.key.attempt.is(&last.attempt)
+            || on_all_nodes.contains_key(&it.key.step.0)
+            || it.listings[0].missing(&last.savers).is_empty()
+    });
+    let complete = found.into_iter().map(|it| it.key);
+    let Some(key) = step_to_finish(last, complete, Target::Newest) else { return Ok(()) };
+    let Some(savers) = attempts.find_or_rebuild(&key.attempt).map(|it| it.savers) else {
+        return Ok(());
+    };
     let announced = std::cell::OnceCell::new();
     let announce = || *announced.get_or_init(|| begin(key.step.0));
     let mut tiers = vec![ram.clone()];
@@ -48,17 +69,24 @@ pub fn store_last_step(config: &Config, begin: &dyn Fn(u64)) -> Result<()> {
             return Ok(());
         }
         if !on_disk.sealed {
+            let here = TierListing::of(&*ram, &key)?.manifests.into_iter().map(|rank| rank.0);
             announce();
-            for rank in TierListing::of(&*ram, &key)?.manifests {
+            let copy = |rank| {
                 let lock = rank_lock(&config.home(), rank);
                 let _lock =
                     Ownership::take(&lock, &rank.to_string(), Duration::ZERO, &SystemClock)?;
-                copy_shard(&Reader::of(vec![ram.clone()]).shard(&key, rank)?, &disk, &|_| ())?;
-            }
-            let Gathered::Complete(complete) = gather(&*disk, &key, &savers)? else {
-                return Ok(());
+                let shard = Reader::of(vec![ram.clone()]).shard(&key, rank)?;
+                copy_shard(&shard, &disk, &|_| ()).map(drop)
             };
-            complete.seal(&*disk)?;
+            let fence = || check_fence(&*disk, last.attempt);
+            let finish = Finish { key: &key, tier: &*disk, fence };
+            match finish.copy_missing(here, copy).and_then(|()| finish.seal_if_complete(&savers)) {
+                Ok(missing) if missing.is_empty() => {}
+                // Another node finishes the step, or nobody needs it any more.
+                Ok(_) | Err(Error::Broken { .. }) => return Ok(()),
+                Err(_) if matches!(fence(), Err(Error::Fenced { .. })) => return Ok(()),
+                Err(e) => return Err(e),
+            }
         }
         tiers.push(disk);
     }
@@ -76,28 +104,4 @@ pub fn store_last_step(config: &Config, begin: &dyn Fn(u64)) -> Result<()> {
         copy_out(&from, &key, &savers, bucket.url.as_ref(), root, &bucket.options, &|_| ())?;
     }
     Ok(())
-}
-
-/// The step and its saving ranks.
-fn newest_complete(config: &Config, ram: &dyn Tier) -> Result<Option<(CheckpointKey, Vec<u32>)>> {
-    let mut found = survey(&[ram])?;
-    found.retain(|it| !it.listings[0].manifests.is_empty());
-    if found.is_empty() {
-        return Ok(None);
-    }
-    let attempts = Attempts::load(&[&DiskTier::reader(&config.home())])?;
-    let Some(last) = attempts.newest() else { return Ok(None) };
-    let lineage = attempts.lineage_of(&last.attempt);
-    let decisions = Decisions::new(&config.home(), &last.attempt, false);
-    let on_all_nodes = decisions.progress.complete_in_ram(&last.savers)?;
-    for listing in found.into_iter().rev().filter(|it| lineage.contains(&it.key)) {
-        let key = listing.key;
-        let Some(saved) = attempts.find_or_rebuild(&key.attempt) else { continue };
-        let is_resumed = last.parent.is_some_and(|parent| parent.key() == key);
-        let is_reported = key.attempt.is(&last.attempt) && on_all_nodes.contains_key(&key.step.0);
-        if is_resumed || is_reported || listing.listings[0].missing(&saved.savers).is_empty() {
-            return Ok(Some((key, saved.savers)));
-        }
-    }
-    Ok(None)
 }

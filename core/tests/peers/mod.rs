@@ -27,6 +27,7 @@ mod late_nodes;
 mod listening;
 mod logged_once;
 mod lost_nodes;
+mod lost_ranks;
 mod protocol;
 mod next_start;
 mod no_agent;

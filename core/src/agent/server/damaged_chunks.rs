@@ -9,7 +9,8 @@ use super::rank::HostedRank;
 use crate::{
     error::{Error, Result},
     ids::Rank,
-    session::start::{fetch::with_remotes, locate::with_bucket, other_ranks::shard_here},
+    persist::locate::Place,
+    session::start::other_ranks::shard_here,
 };
 
 pub(super) fn repair_shard(hosted: &HostedRank, repair: &wire::Repair) -> Result<()> {
@@ -51,13 +52,18 @@ pub(super) fn repair_shard(hosted: &HostedRank, repair: &wire::Repair) -> Result
         found.repair(&damaged);
         return Ok(());
     }
-    let from_peers =
-        storage.peers.as_ref().map(|peers| with_remotes(peers, found)?.repair_all(&damaged));
+    let locator = storage.locator(found.manifest().identity.run_id, &found.key);
+    let from_peers = storage.peers.as_ref().map(|_| {
+        let copies = locator.copies(rank, Place::AllNodes)?;
+        let more = std::iter::once(copies).chain(locator.copies(rank, Place::Parity));
+        found.with(more, "on another node")?.repair_all(&damaged)
+    });
     if matches!(from_peers, Some(Ok(()))) {
         return Ok(());
     }
-    let from_bucket =
-        storage.bucket.as_ref().map(|it| with_bucket(it, found)?.repair_all(&damaged));
+    let from_bucket = storage.bucket.as_ref().map(|_| {
+        found.with([locator.copies(rank, Place::Bucket)?], "in the bucket")?.repair_all(&damaged)
+    });
     let nowhere = || {
         Err(Error::NotFound {
             what: format!("another node or a bucket from which to repair {}", found.key),

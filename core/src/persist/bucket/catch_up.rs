@@ -11,7 +11,6 @@ use crate::{
     },
     error::{Error, Result},
     format::paths::{CheckpointKey, SEAL},
-    ids::Rank,
     persist::{
         kept::pin_follows_schedule,
         ledger::{Event, Source, Stage},
@@ -127,7 +126,7 @@ impl BucketLane {
     fn send_all(&self, key: &CheckpointKey) -> Result<()> {
         let attempts = Attempts::load(&[&*self.context.disk, &*self.context.ram])?;
         let Some(record) = attempts.find_or_rebuild(&key.attempt) else { return Ok(()) };
-        record.savers.iter().try_for_each(|rank| self.send_shard(key, Rank(*rank)))?;
+        self.send_shards(key, record.savers.clone())?;
         notes::copy(&*self.context.disk, &*self.tier, &[key.clone()].into())?;
         self.seal(key, &record.savers)
     }

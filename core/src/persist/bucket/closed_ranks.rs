@@ -33,8 +33,7 @@ impl BucketLane {
                 !is_held(&rank_lock(&context.config.home(), Rank(rank)))?
             };
             if has_closed {
-                let shards = context.shards_of(step, &[rank])?;
-                shards.into_iter().try_for_each(|shard| self.send_shard(&key, Rank(shard)))?;
+                self.send_shards(&key, context.shards_of(step, &[rank])?)?;
                 context.decisions.progress.report(step, rank, RankProgress::InBucket)?;
                 context.notifier.notify();
             }

@@ -67,19 +67,10 @@ pub struct ToBucket {
     pub trouble_for: Option<Duration>,
 }
 
-/// The upload without the ranks of a lost node.
-#[derive(Debug, Default)]
-pub(super) struct Rescue {
-    pub(super) sealed: Option<u64>,
-    pub(super) not_before: Duration,
-    pub(super) pause: Duration,
-}
-
 /// The state of the lane that uploads.
 #[derive(Debug, Default)]
 pub(super) struct BucketProgress {
     pub(super) now: Option<BucketTransfer>,
-    pub(super) rescue: Rescue,
     /// The records of all starts, from when they were read until the bucket has them.
     pub(super) records: Option<crate::catalog::attempt::Attempts>,
     /// The records of all starts have been copied to the bucket.

@@ -9,13 +9,14 @@ use std::path::PathBuf;
 
 use super::{AGAIN, BucketLane, BucketTransfer, is_worth_retrying};
 use crate::{
-    catalog::{commit::publish_shard, survey::has_manifest},
+    catalog::commit::publish_shard,
     cluster::decisions::RankProgress,
     cluster::decisions::StepOutcome,
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::Rank,
     persist::activity,
+    persist::finish::{Finish, check_fence},
     persist::{kept::Reason, outcome::Outcome, save::Level},
     restore::priority::{RESTORES, wait_within},
     tier::{Payload, packed::writer::pack, payload::ObservedPayload},
@@ -36,9 +37,8 @@ impl BucketLane {
             return Ok(false);
         }
         let key = self.context.key_of(step);
-        let ranks = self.context.own_shards(step);
-        match ranks.and_then(|all| all.into_iter().try_for_each(|rank| self.send_shard(&key, rank)))
-        {
+        let ranks = self.context.shards_of(step, &[self.context.config.rank]);
+        match ranks.and_then(|ranks| self.send_shards(&key, ranks)) {
             Ok(()) => {
                 let mut state = locked(&self.state);
                 state.trouble = None;
@@ -105,11 +105,25 @@ impl BucketLane {
         }
     }
 
-    pub(super) fn send_shard(&self, key: &CheckpointKey, rank: Rank) -> Result<()> {
+    /// Finishes `key` in the bucket.
+    pub(in crate::persist) fn finish<'a>(
+        &'a self,
+        key: &'a CheckpointKey,
+    ) -> Finish<'a, impl Fn() -> Result<()>> {
+        let tier = &*self.tier;
+        let own = self.context.record.attempt;
+        let fence = move || self.keep_records().and_then(|()| check_fence(tier, own));
+        Finish { key, tier, fence }
+    }
+
+    /// Uploads those of the shards that the bucket lacks.
+    pub(super) fn send_shards(&self, key: &CheckpointKey, ranks: Vec<u32>) -> Result<()> {
         self.keep_records()?;
-        if has_manifest(&*self.tier, key, rank)? {
-            return Ok(());
-        }
+        self.finish(key).copy_missing(ranks, |rank| self.upload(key, rank))
+    }
+
+    pub(in crate::persist) fn upload(&self, key: &CheckpointKey, rank: Rank) -> Result<()> {
+        self.keep_records()?;
         if self.context.config.leads() {
             self.check_successor()?;
         }

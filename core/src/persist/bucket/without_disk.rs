@@ -15,8 +15,8 @@ use crate::{
     error::{Error, ErrorKind, Result},
     format::paths::CheckpointKey,
     ids::Rank,
-    persist::ledger::Source,
-    restore::{reader::Reader, shard::ShardReader, sources::MoreCopies},
+    persist::{ledger::Source, locate::Place},
+    restore::{reader::Reader, shard::ShardReader},
     util::failed_saves::Stage,
 };
 
@@ -34,20 +34,18 @@ impl BucketLane {
 
     /// The nearest copies of a shard. If they go during the upload, it looks for others on this node.
     pub(super) fn open_shard(&self, key: &CheckpointKey, rank: Rank) -> Result<ShardReader> {
-        let context = self.context.clone();
+        let context = &self.context;
+        let locator = context.locator(key);
         let is_own = context.is_own(key) && rank.0 == context.config.rank;
         let here = || Reader::of(vec![context.ram.clone(), context.disk.clone()]).shard(key, rank);
-        let in_slot = || context.shard_in([context.ram.clone()], key, rank).ok().flatten();
+        let in_slot =
+            || locator.wanted(rank).find([context.ram.clone()])?.require(&context.event_log);
         let mut shard = match self.source(key.step.0) {
             Source::Usual if is_own => here()?,
-            Source::Slot if is_own => in_slot().map_or_else(here, Ok)?,
+            Source::Slot if is_own => in_slot().or_else(|_| here())?,
             _ => context.find_shard(key, rank)?,
         };
-        let key = key.clone();
-        shard.more_copies = Some(MoreCopies::new(move || {
-            let here = context.shard_here(&key, rank)?;
-            Ok(here.map(|shard| (shard.tiers, shard.copies)).unwrap_or_default())
-        }));
+        shard.more_copies = Some(locator.later(rank, Place::Here));
         Ok(shard)
     }
 

@@ -10,17 +10,14 @@
 
 use std::time::Duration;
 
-use super::DiskLane;
+use super::{DiskLane, DiskReplica};
 use crate::{
-    catalog::{
-        commit::{Gathered, gather},
-        nodes::mark_on_disks,
-    },
+    catalog::nodes::mark_on_disks,
     cluster::decisions::RankProgress,
     config::job::is_marked_as_shared,
     error::Result,
     format::paths::{CheckpointKey, ranks},
-    persist::{activity::time_left, ledger::Event, save::Level},
+    persist::{activity::time_left, finish::Finish, ledger::Event, save::Level},
     util::{clock::Deadline, notify::locked},
 };
 
@@ -110,19 +107,24 @@ impl DiskLane {
         peers.repair_pointer();
     }
 
+    /// Whether all nodes write to the same folder, as far as this one can know.
+    pub(in crate::persist) fn is_folder_shared(&self) -> bool {
+        let was_found_shared = self.replica.as_ref().is_some_and(DiskReplica::was_found_shared);
+        let may_be_shared = self.context.disk.is_shared() && !self.has_disk_replicas();
+        !self.context.is_bucket_only()
+            && (was_found_shared
+                || may_be_shared
+                || is_marked_as_shared(&self.context.config.home()))
+    }
+
     /// A shared folder gets the same seal with agents as without them, because users' programs look for it.
+    /// The caller has checked the fence.
     fn seal_in_shared_folder(&self, key: &CheckpointKey) -> Result<()> {
-        let disk = &*self.context.disk;
-        let config = &self.context.config;
-        if !is_marked_as_shared(&config.home()) {
+        if !is_marked_as_shared(&self.context.config.home()) {
             return Ok(());
         }
-        let others = self.context.other_savers(key.step.0)?;
-        let savers = others.as_deref().unwrap_or(&config.savers);
-        if let Gathered::Complete(complete) = gather(disk, key, savers)? {
-            complete.seal(disk)?;
-        }
-        Ok(())
+        let finish = Finish { key, tier: &*self.context.disk, fence: || Ok(()) };
+        finish.seal(&self.context.savers_of(key.step.0)?)
     }
 
     /// Leaves the evidence that all shards of `key` are on disk: on this node, and on nodes outside the job.

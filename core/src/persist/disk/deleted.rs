@@ -118,7 +118,7 @@ impl DiskLane {
             let best = best.choose(&scores);
             gone.retain(|key, reason| *reason != Reason::Best || best.contains(key));
         }
-        let tiers = [Some(&*context.disk), context.sources.bucket()];
+        let tiers = [Some(&*context.disk), context.sources.bucket.as_deref()];
         let lacks = |tier: &dyn Tier, key| TierListing::of(tier, key).is_ok_and(|it| !it.sealed);
         let lost = gone.iter().filter(|(key, _)| tiers.iter().flatten().all(|it| lacks(*it, key)));
         lost.map(|(key, reason)| {

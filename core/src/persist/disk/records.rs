@@ -81,6 +81,15 @@ impl DiskLane {
         if is_due { self.check_fence() } else { Ok(()) }
     }
 
+    /// The same as [`check_fence`](Self::check_fence), and fails if there is a newer start.
+    pub(super) fn require_no_fence(&self) -> Result<()> {
+        self.check_fence()?;
+        if self.context.lifecycle.is_fenced() {
+            return Err(Error::Fenced { why: "a newer start of this run has begun".into() });
+        }
+        Ok(())
+    }
+
     /// Checks for a newer start of the job. If there is one, this start completes no checkpoint any more.
     pub(in crate::persist) fn check_fence(&self) -> Result<()> {
         let disk = &*self.context.disk;

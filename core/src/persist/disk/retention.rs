@@ -40,7 +40,7 @@ use crate::{
 impl DiskLane {
     /// Whether this disk has the seal of `key`. That of an earlier start counts only after the payloads of a
     /// lost drive were written again.
-    pub(super) fn has_seal(&self, key: &CheckpointKey) -> Result<bool> {
+    pub(in crate::persist) fn has_seal(&self, key: &CheckpointKey) -> Result<bool> {
         let disk = &*self.context.disk;
         let listing = match TierListing::of(disk, key) {
             Err(e) if self.replica.is_some() && is_broken(&e) => return Ok(false),

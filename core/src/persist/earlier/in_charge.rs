@@ -12,7 +12,7 @@ use crate::{
     catalog::attempt::Attempts,
     error::{Error, Result},
     ids::Rank,
-    persist::context::PersistContext,
+    persist::{context::PersistContext, finish::assign},
     util::notify::locked,
 };
 
@@ -23,7 +23,7 @@ impl PersistContext {
     }
 
     /// The ranks that saved `step`, unless they are those that save now.
-    pub(in crate::persist) fn other_savers(&self, step: u64) -> Result<Option<Arc<[u32]>>> {
+    fn other_savers(&self, step: u64) -> Result<Option<Arc<[u32]>>> {
         if !self.is_earlier(step) || (self.is_parent(step) && !self.earlier.parent_has_other_savers)
         {
             return Ok(None);
@@ -61,15 +61,4 @@ impl PersistContext {
     pub(in crate::persist) fn own_shards(&self, step: u64) -> Result<Vec<Rank>> {
         Ok(self.shards_of(step, &[self.config.rank])?.into_iter().map(Rank).collect())
     }
-}
-
-/// The shards of `before` that `ranks` are in charge of, if `now` are the ranks that save. The shards of
-/// ranks that no longer save are dealt out in turn. All lists are sorted.
-pub(in crate::persist) fn assign(before: &[u32], now: &[u32], ranks: &[u32]) -> Vec<u32> {
-    let gone = before.iter().filter(|rank| now.binary_search(rank).is_err());
-    let adopted = gone.zip(now.iter().cycle()).filter(|(_, by)| ranks.contains(by));
-    let own = ranks.iter().filter(|rank| before.binary_search(rank).is_ok());
-    let mut shards: Vec<u32> = own.chain(adopted.map(|(shard, _)| shard)).copied().collect();
-    shards.sort_unstable();
-    shards
 }

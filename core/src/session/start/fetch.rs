@@ -7,7 +7,7 @@
 //!   rank's next session does not find a slot that is still written to.
 //! - A kept step that is not in its tier yet gives up its slot only after this node's disk has the shard.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
@@ -17,27 +17,22 @@ use crate::{
         attempt::AttemptRecord,
         commit::{TierListing, publish_shard},
     },
-    cluster::{
-        IncomingShard, Peers, convert,
-        decisions::Decisions,
-        fetch::fetch,
-        inventory::{Inventory, PeersTier},
-        remote_tier::{PeerTier, list_places},
-        unexpected_answer,
-    },
+    cluster::{IncomingShard, Peers, decisions::Decisions, fetch::fetch},
     config::redundancy::Redundancy,
     error::{Error, ErrorKind, Result},
     format::{manifest::ShardManifest, paths::CheckpointKey},
     ids::Rank,
-    persist::only_slot::refusal,
-    restore::find::{Found, Wanted},
+    persist::{
+        locate::{Holder, Locator, Place, ask_holders},
+        only_slot::refusal,
+    },
     restore::{
         copy::spill_shard,
         shard::{READERS, ShardReader},
     },
     session::context::RankStorage,
     tier::{
-        Payload, Tier, TierKind,
+        Payload,
         memory::{
             budget::await_room,
             slot::{Slot, SlotPayload},
@@ -55,32 +50,23 @@ const PAUSE: Backoff = Backoff::new(AGAIN, Duration::from_secs(4));
 /// How often a shard is rebuilt from parity while the other shards of its group change their nodes.
 const REBUILDS_MAX: u32 = 8;
 
-/// Tiers of other nodes, and the nodes that did not answer.
-type ListedTiers = (Vec<Arc<PeerTier>>, Vec<(String, Error)>);
-
 /// Who knows where the shards of the chosen step are.
 pub(super) enum KnownLocations<'a> {
     /// This rank, because it is the leader and has seen them.
     Here(&'a KnownReplicas),
     /// The leader's agent, on the node with this name. It has reported the places of one rank already.
-    Asked(&'a str, (Rank, Vec<(String, TierKind)>)),
+    Asked(&'a str, (Rank, Vec<Holder>)),
     /// Nobody, because there are no other nodes.
     Nowhere,
 }
 
 impl KnownLocations<'_> {
     /// Where other nodes have the shard of `rank`. Empty if that is not known.
-    fn places(&self, peers: &Peers, record: &AttemptRecord, rank: Rank) -> Vec<(String, TierKind)> {
+    fn places(&self, peers: &Peers, record: &AttemptRecord, rank: Rank) -> Vec<Holder> {
         let mut places = match self {
             Self::Here(elsewhere) => elsewhere.places.get(&rank.0).cloned().unwrap_or_default(),
             Self::Asked(_, (known_rank, places)) if *known_rank == rank => places.clone(),
-            Self::Asked(node, _) => asked(peers, node, record, rank).unwrap_or_else(|e| {
-                tracing::debug!(
-                    "could not ask {node} which nodes hold {rank}'s shard: {}",
-                    e.chain()
-                );
-                Vec::new()
-            }),
+            Self::Asked(node, _) => ask_holders(peers, node, record.attempt, rank),
             Self::Nowhere => Vec::new(),
         };
         let me = peers.network.me();
@@ -119,26 +105,6 @@ impl KnownLocations<'_> {
 /// The attempt for which a shard is fetched.
 pub(super) type Start<'a> = (&'a AttemptRecord, &'a KnownLocations<'a>);
 
-fn asked(
-    peers: &Peers,
-    node: &str,
-    record: &AttemptRecord,
-    rank: Rank,
-) -> Result<Vec<(String, TierKind)>> {
-    let holders = wire::Holders { attempt: record.attempt.dir(), rank: rank.0 };
-    // Ask the leader's agent even if it is on this node, because only the leader's session knows the
-    // answer.
-    let Answer::Places(message) = peers.ask_leader(node, Ask::Holders(holders))? else {
-        return Err(unexpected_answer(node));
-    };
-    places_of(message.places)
-}
-
-pub(super) fn places_of(message: Vec<wire::Place>) -> Result<Vec<(String, TierKind)>> {
-    let place = |place: wire::Place| Ok((place.node, convert::tier_kind(place.tier)?));
-    message.into_iter().map(place).collect()
-}
-
 /// Fetches the shard of `rank`. Returns false if no other node has it within `patience`. Asks the nodes
 /// that had the shard when the leader chose the step. If that did not help, asks all nodes who has it now.
 ///
@@ -157,21 +123,18 @@ pub(super) fn fetch_shard(
     let mut is_first = true;
     let mut rebuilds = 1;
     loop {
-        let mut tried = Ok(false);
+        let locator = storage.locator(record.run_id, key);
+        let fetch_from = |place| fetch_now(storage, peers, (record, seen), (&locator, rank), place);
         let known = seen.places(peers, record, rank);
-        if !known.is_empty() {
-            let looked = list_places(peers, &known, Some(key));
-            tried = fetch_now(storage, peers, (record, seen), (key, rank), looked);
-        }
+        let mut tried = if known.is_empty() { Ok(false) } else { fetch_from(Place::Known(&known)) };
         // If the leader saw the shard nowhere, it is in the bucket. All ranks of a large job would ask all
         // nodes for nothing.
         let is_in_bucket =
             is_first && known.is_empty() && storage.config.redundancy == Redundancy::Copies;
         if !is_in_bucket && !matches!(tried, Ok(true)) {
-            let (inventory, looked) = list_holders(peers, key, rank);
-            tried = fetch_now(storage, peers, (record, seen), (key, rank), looked);
+            tried = fetch_from(Place::AllNodes);
             if !matches!(tried, Ok(true)) {
-                let found = from_parity(&inventory, Wanted(key, rank, Some(&record.run_id)));
+                let found = locator.copies(rank, Place::Parity);
                 tried = match found.and_then(|found| found.reader(&storage.event_log)) {
                     Ok(Some(rebuilt)) => {
                         rebuild_here(storage, (record, seen), &rebuilt).map(|()| true)
@@ -180,8 +143,8 @@ pub(super) fn fetch_shard(
                     Err(e) => Err(e),
                 };
                 // Other ranks fetch their shards meanwhile, and a node that lacks room then frees its copy.
-                let have_shards_moved = matches!(tried, Err(Error::Lost { .. }))
-                    && Inventory::of_others(peers).0.places(key) != inventory.places(key);
+                let have_shards_moved =
+                    matches!(tried, Err(Error::Lost { .. })) && locator.is_outdated();
                 if have_shards_moved && rebuilds < REBUILDS_MAX {
                     rebuilds += 1;
                     continue;
@@ -208,34 +171,10 @@ pub(super) fn fetch_shard(
     }
 }
 
-/// Asks all nodes who has the shard of `rank`, and lists these tiers.
-fn list_holders(peers: &Peers, key: &CheckpointKey, rank: Rank) -> (Arc<Inventory>, ListedTiers) {
-    let (inventory, mut silent) = Inventory::of_others(peers);
-    let places = inventory.places(key).remove(&rank.0).unwrap_or_default();
-    let (found, gone) = list_places(peers, &places, Some(key));
-    silent.extend(gone);
-    (inventory, (found, silent))
-}
-
-/// A copy that is rebuilt from parity, if the nodes of `inventory` have enough for that.
-pub(super) fn from_parity(inventory: &Arc<Inventory>, wanted: Wanted<'_>) -> Result<Found> {
-    wanted.open(Arc::new(PeersTier::of_parity(inventory)))
-}
-
 fn rebuild_here(storage: &RankStorage, start: Start<'_>, rebuilt: &ShardReader) -> Result<()> {
     let bytes = copy_from(storage, start, rebuilt, "the parity of its group")?;
     add(&storage.event_log.counters.peer_fetched_bytes, bytes);
     Ok(())
-}
-
-/// Adds copies on other nodes to the copies on this node. They are read last.
-///
-/// # Errors
-/// No other node has the shard.
-pub(crate) fn with_remotes(peers: &Peers, here: &ShardReader) -> Result<ShardReader> {
-    let (inventory, (remotes, _)) = list_holders(peers, &here.key, here.rank);
-    let rebuilt = from_parity(&inventory, here.wanted());
-    here.with([here.wanted().find_on(&remotes)?].into_iter().chain(rebuilt), "on another node")
 }
 
 /// Copies a shard that only the bucket has to this node: into a slot if it is this rank's shard, else
@@ -410,22 +349,24 @@ pub(super) fn report_fetched(
     storage.event_log.info("fetched", Some(key.step.0), text);
 }
 
-/// Fetches the shard once, from the given tiers. Fails if none of them has it but some nodes did not
+/// Fetches the shard once, from the nodes in `place`. Fails if none of them has it but some nodes did not
 /// answer.
 fn fetch_now(
     storage: &RankStorage,
     peers: &Peers,
     start @ (record, _): Start<'_>,
-    (key, rank): (&CheckpointKey, Rank),
-    (remotes, silent): ListedTiers,
+    (locator, rank): (&Locator, Rank),
+    place: Place<'_>,
 ) -> Result<bool> {
-    let found = Wanted(key, rank, Some(&record.run_id)).find_on(&remotes)?;
+    let key = &locator.key;
+    let (remotes, silent) = locator.list(rank, place);
+    let found = locator.wanted(rank).find_on(&remotes)?;
     for bad in &found.bad {
         let text = format!("{key}: {}", bad.why);
         storage.event_log.warn("damaged_copy", Some(key.step.0), text);
     }
     let Some(there) = found.reader(&storage.event_log)? else {
-        return silent.into_iter().next().map_or(Ok(false), |(_, e)| Err(e));
+        return silent.map_or(Ok(false), Err);
     };
     let manifest = there.manifest();
     let bytes = there.manifest_bytes();
@@ -443,7 +384,7 @@ fn fetch_now(
     let incoming = IncomingShard::new(filling, manifest.clone(), bytes.to_vec(), false);
     // A silent node may have a good copy.
     let fetched = fetch(peers, key, &holders, &incoming, &meter(storage, start, length))
-        .map_err(|e| silent.into_iter().next().map_or(e, |(_, e)| e))?;
+        .map_err(|e| silent.unwrap_or(e))?;
     for why in &fetched.trouble {
         storage.event_log.warn("damaged_copy", Some(key.step.0), format!("{key}: {why}"));
     }

@@ -6,11 +6,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use super::{
-    KnownReplicas, ParentDurability, Started, check_same,
-    fetch::{KnownLocations, places_of},
-    locate_shard,
-    long_fetch::EarlyFetch,
-    other_job,
+    KnownReplicas, ParentDurability, Started, check_same, fetch::KnownLocations, locate_shard,
+    long_fetch::EarlyFetch, other_job,
 };
 use crate::{
     catalog::{
@@ -29,6 +26,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     format::paths::CheckpointKey,
     ids::{AttemptRef, Rank},
+    persist::locate::holders_in,
     session::context::RankStorage,
     util::backoff::Backoff,
 };
@@ -145,7 +143,7 @@ fn join(
         let e = convert::error(failure);
         return if e.kind() == ErrorKind::Unavailable { Ok(None) } else { Err(e) };
     }
-    let known_places = (rank, places_of(admission.places)?);
+    let known_places = (rank, holders_in(admission.places)?);
     let records = joined.records.unwrap_or_default();
     for bytes in &records.records {
         let record = convert::record_of(bytes)?;

@@ -30,8 +30,8 @@ use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::Rank,
-    restore::find::Wanted,
-    restore::{shard::ShardReader, sources::MoreCopies},
+    persist::locate::Place,
+    restore::{find::Wanted, shard::ShardReader},
     session::context::RankStorage,
     tier::{Tier, TierKind, read_manifest},
 };
@@ -151,16 +151,10 @@ fn find_shard_of(
     if matches!(found, Err(Error::Lost { .. })) && storage.config.saves() {
         mark_bad((&*storage.disk, storage.bucket.as_deref()), &storage.event_log, key, rank);
     }
-    let further = storage.bucket.as_ref().filter(|_| !storage.is_hosted).map(|bucket| {
-        let bucket = bucket.clone();
-        let key = key.clone();
-        let run_id = record.run_id;
-        MoreCopies::new(move || {
-            let found = Wanted(&key, rank, Some(&run_id)).find([bucket.clone()])?;
-            found.silent.map_or(Ok((found.tiers, found.good)), Err)
-        })
-    });
-    found.map(|found| ShardReader { more_copies: further, ..found })
+    let reads_bucket = storage.bucket.is_some() && !storage.is_hosted;
+    let more_copies =
+        reads_bucket.then(|| storage.locator(record.run_id, key).later(rank, Place::Bucket));
+    found.map(|found| ShardReader { more_copies, ..found })
 }
 
 /// How long to ask other nodes for a shard.
@@ -179,14 +173,6 @@ fn patience(storage: &RankStorage, key: &CheckpointKey, rank: Rank) -> Duration 
         // The agent of the shard's own rank will soon have it from the bucket.
         storage.config.attempt_wait
     }
-}
-
-/// Adds copies in the bucket to the copies on this node. They are read last.
-///
-/// # Errors
-/// The bucket has no good copy, or does not answer.
-pub(crate) fn with_bucket(bucket: &Arc<dyn Tier>, here: &ShardReader) -> Result<ShardReader> {
-    here.with([here.wanted().find([bucket.clone()])?], "in the bucket")
 }
 
 pub(super) fn find_shard_in(

@@ -24,15 +24,14 @@ use crate::{
     catalog::{attempt::AttemptRecord, survey::has_manifest},
     cluster::{
         Peers, convert,
-        remote_tier::list_places,
         start_news::{LeaderFetch, StartNews},
     },
     error::{Error, Result},
     ids::{AttemptRef, Rank},
-    restore::find::Wanted,
+    persist::locate::Place,
     restore::shard::ShardReader,
     session::context::RankStorage,
-    tier::{Tier, TierKind, memory::slots::SlotGuard, payload::ObservedPayload},
+    tier::{TierKind, memory::slots::SlotGuard, payload::ObservedPayload},
     util::events::add,
 };
 
@@ -53,7 +52,7 @@ impl<'scope, 'env> EarlyFetch<'scope, 'env> {
     }
 
     /// Begins the fetch, if the leader has announced its own.
-    pub(super) fn poll(&mut self, peers: &'env Peers) {
+    pub(super) fn poll(&mut self, peers: &Peers) {
         let storage = self.storage;
         if self.running.is_some()
             || self.is_cancelled.load(Ordering::Relaxed)
@@ -77,7 +76,7 @@ impl<'scope, 'env> EarlyFetch<'scope, 'env> {
         if let Some(announced) = announced.filter(is_ours) {
             let attempt = announced.attempt;
             let is_cancelled = self.is_cancelled.clone();
-            let work = move || fetch_early(storage, peers, &announced, &is_cancelled);
+            let work = move || fetch_early(storage, &announced, &is_cancelled);
             let thread = std::thread::Builder::new().name("tierkeep-fetch".into());
             self.running =
                 thread.spawn_scoped(self.scope, work).ok().map(|thread| (attempt, thread));
@@ -120,7 +119,6 @@ impl Drop for EarlyFetch<'_, '_> {
 
 fn fetch_early(
     storage: &RankStorage,
-    peers: &Peers,
     announced: &LeaderFetch,
     is_cancelled: &AtomicBool,
 ) -> Result<Option<Filled>> {
@@ -130,16 +128,11 @@ fn fetch_early(
     if has_manifest(&*storage.ram, key, rank)? || has_manifest(&*storage.disk, key, rank)? {
         return Ok(None);
     }
-    let tiers: Vec<Arc<dyn Tier>> = match announced.places.iter().find(|(of, _)| *of == rank.0) {
-        None => storage.bucket.iter().cloned().collect(),
-        Some((_, places)) => {
-            let places =
-                places.iter().map(|(node, tier)| Ok((node.clone(), convert::tier_kind(*tier)?)));
-            let (holders, _) = list_places(peers, &places.collect::<Result<Vec<_>>>()?, Some(key));
-            holders.into_iter().map(|holder| holder as Arc<dyn Tier>).collect()
-        }
-    };
-    let found = Wanted(key, rank, Some(&announced.run_id)).find(tiers)?;
+    let holders = announced.places.iter().filter(|(of, _)| *of == rank.0).flat_map(|it| &it.1);
+    let holders = holders.map(|(node, tier)| Ok((node.clone(), convert::tier_kind(*tier)?)));
+    let holders = holders.collect::<Result<Vec<_>>>()?;
+    let place = if holders.is_empty() { Place::Bucket } else { Place::Known(&holders) };
+    let found = storage.locator(announced.run_id, key).copies(rank, place)?;
     let Some(there) = found.reader(&storage.event_log)? else { return Ok(None) };
     let length = there.manifest().payload.length;
     let Some(slot) = fetch::try_acquire(storage, length, None)? else { return Ok(None) };

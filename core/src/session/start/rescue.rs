@@ -19,7 +19,7 @@ use super::{LATE_PART, POLL};
 use crate::{
     catalog::{
         attempt::{self, AttemptRecord, Attempts},
-        commit::{Gathered, TierListing, gather},
+        commit::TierListing,
         resume::{Fallback, Request, Target},
         survey::{InBucket, survey},
     },
@@ -27,12 +27,14 @@ use crate::{
     config::Config,
     error::{Error, Hint, Result},
     format::{
-        manifest::replicated::differences_in_words,
         paths::{AttemptDir, CheckpointKey, ranks},
         ranks::{parse, ranges},
     },
     ids::{Id, Rank, Step},
-    persist::shards::absent::REPORT_AFTER,
+    persist::{
+        finish::{Finish, step_to_finish},
+        shards::absent::REPORT_AFTER,
+    },
     restore::reader::Reader,
     session::context::RankStorage,
     util::{
@@ -92,7 +94,11 @@ pub(super) fn lead(
     let reported = decisions.progress.complete_in_ram(&last.savers)?;
     let unreported = unreported(storage, last, &decisions, &reported)?;
     let steps = unreported.iter().map(|step| (*step, false)).chain(reported).collect();
-    for key in candidates(last, steps, target) {
+    let mut complete = candidates(last, steps);
+    while let Some(key) = step_to_finish(last, complete.keys().cloned(), target) {
+        if complete.remove(&key) == Some(true) {
+            complete.clear(); // The ranks have reused the slots of older steps.
+        }
         let Some(saved) = attempts.find_or_rebuild(&key.attempt) else { continue };
         let round = Round { storage, messages: messages(&storage.config), id: Id::random()?, key };
         let lost = round.lead(decision, &saved.savers, fallback >= Fallback::AnyStep);
@@ -130,30 +136,12 @@ fn unreported(
     Ok(steps)
 }
 
-/// The checkpoints that the start wants and that RAM may still have, newest first. The list ends with the
-/// first one that the ranks knew to be complete, because they then reused the slots of older ones.
-fn candidates(
-    last: &AttemptRecord,
-    steps: BTreeMap<u64, bool>,
-    target: Target,
-) -> Vec<CheckpointKey> {
+/// The checkpoints that the RAM of the nodes may still have, and whether the ranks knew each to be complete.
+fn candidates(last: &AttemptRecord, steps: BTreeMap<u64, bool>) -> BTreeMap<CheckpointKey, bool> {
     let in_bucket = matches!(last.parent_in_bucket, Some(InBucket::Sealed | InBucket::Complete));
     let parent = last.parent.filter(|_| !in_bucket).map(|parent| (parent.key(), true));
-    let own = steps.into_iter().rev();
-    let own = own.map(|(step, known)| (CheckpointKey::new(Step(step), &last.attempt), known));
-    let is_wanted = |key: &CheckpointKey| match target {
-        Target::Replace(step) => key.step.0 < step,
-        Target::Rollback(named) => named.matches(key),
-        _ => true,
-    };
-    let mut keys = Vec::new();
-    for (key, was_known) in own.chain(parent).filter(|(key, _)| is_wanted(key)) {
-        keys.push(key);
-        if was_known {
-            break;
-        }
-    }
-    keys
+    let own = |(step, known)| (CheckpointKey::new(Step(step), &last.attempt), known);
+    steps.into_iter().map(own).chain(parent).collect()
 }
 
 /// One try to copy one checkpoint to disk.
@@ -228,15 +216,16 @@ impl Round<'_> {
                 return Err(Error::Io { what, source: std::io::Error::other(why.to_owned()) });
             }
         }
-        match gather(&*storage.disk, key, savers)? {
-            Gathered::Complete(complete) => complete.seal(&*storage.disk).map(|_| None),
-            Gathered::Differ(list) => Ok(Some(differences_in_words(&list))),
-            Gathered::Deleted => Ok(Some("it is being deleted".into())),
-            Gathered::Missing(missing) => Err(Error::Io {
-                what: format!("see the shard of {} of {key}", ranks(&missing)),
-                source: std::io::Error::other("it was written, but the disk does not list it"),
-            }),
+        match self.finish().seal(savers) {
+            Err(Error::Broken { why, .. }) => Ok(Some(why)),
+            sealed => sealed.map(|()| None),
         }
+    }
+
+    /// The start has no record yet, so the rank's lock is its fence.
+    fn finish(&self) -> Finish<'_, impl Fn() -> Result<()>> {
+        let storage = self.storage;
+        Finish { key: &self.key, tier: &*storage.disk, fence: || storage.ownership.confirm() }
     }
 
     /// The shards that each rank has found. Waits for all ranks, unless each needed shard was found and its
@@ -317,9 +306,9 @@ impl Round<'_> {
         let what = (self.key.step.0, "writing to disk");
         let meter =
             Meter::new((&*storage.clock, &storage.event_log), what, 0, storage.config.disk_wait);
-        let result = match shards.into_iter().try_for_each(|shard| self.copy(Rank(shard), &meter)) {
+        let result = match self.finish().copy_missing(shards, |shard| self.copy(shard, &meter)) {
             Ok(()) => COPIED.into(),
-            Err(e @ (Error::Lost { .. } | Error::Damaged { .. })) => {
+            Err(e @ (Error::Lost { .. } | Error::Damaged { .. } | Error::Broken { .. })) => {
                 format!("{DAMAGED}{:.500}", e.chain())
             }
             Err(e) => format!("{FAILED}{:.500}", e.chain()),

@@ -1,0 +1,193 @@
+//! Stores the step that has survived in a shared folder and in the bucket, after a node of the job was lost.
+//! The rounds cannot do that any more, because they need the leader and a report of every rank. Nodes with
+//! disks of their own use `persist::disk_replicas::rescue` instead.
+//!
+//! # Invariants
+//!
+//! - The other ranks share the lost ones' shards, and the lowest of them seals. If another node is lost
+//!   meanwhile, they share its work too.
+//! - The rounds continue as before if the node returns.
+
+use std::{sync::Mutex, time::Duration};
+
+use super::{
+    BucketLane, DiskLane, Persister,
+    finish::{Finish, assign, check_fence, exists},
+    ledger::Event,
+    outcome::Outcome,
+    save::Level,
+};
+use crate::{
+    error::{Error, Result},
+    format::paths::SEAL,
+    ids::Rank,
+    tier::TierKind,
+    util::{backoff::Backoff, notify::locked},
+};
+
+/// A job that restarts within this time writes the step to the folder itself. It is also the pause after a
+/// failed write.
+const FOLDER_PAUSE: Duration = Duration::from_secs(10);
+/// All remaining ranks ask the file server for the seal.
+const FOLDER_LOOK: Duration = Duration::from_secs(1);
+/// The pause between two tries in the bucket.
+const BUCKET_PAUSE: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
+
+/// How far a rank is with its part of a step.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum RescueStage {
+    #[default]
+    NotNeeded,
+    /// It has not tried yet.
+    Due(u64),
+    Failed,
+    /// It waits for the seal.
+    Written {
+        step: u64,
+    },
+    Sealed(u64),
+}
+
+/// A rank's part in one tier. Only the thread of that tier changes it.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Rescue {
+    stage: RescueStage,
+    /// The shards that it has written, in the stage `Written`.
+    share: Vec<u32>,
+    not_before: Duration,
+    pause: Duration,
+}
+
+impl DiskLane {
+    pub(super) fn rescue_stage(&self) -> RescueStage {
+        locked(&self.rescue).stage
+    }
+}
+
+impl BucketLane {
+    /// The step that got to the bucket without the ranks of a lost node.
+    pub(super) fn rescued(&self) -> Option<u64> {
+        if let RescueStage::Sealed(step) = locked(&self.rescue).stage { Some(step) } else { None }
+    }
+}
+
+impl Persister {
+    /// Takes this rank's part in a shared folder. A failure here fails no other step.
+    pub(super) fn write_for_lost_ranks(&self) -> bool {
+        let before = self.rescue_stage();
+        if let Err(e) = self.rescue_to_folder(before) {
+            let not_before = self.context.clock.monotonic() + FOLDER_PAUSE;
+            let failed = Rescue { stage: RescueStage::Failed, not_before, ..Rescue::default() };
+            *locked(&self.disk.rescue) = failed;
+            if matches!(e, Error::Fenced { .. } | Error::Broken { .. }) {
+                let _ = self.disk.check_fence(); // It ends this start, or else the next try does.
+            } else if before != RescueStage::Failed {
+                let text = format!(
+                    "a node of the job is gone, and the others could not write its last step to {}: {}. \
+                     They keep trying. Restart the job on them, so that it can resume from their RAM",
+                    self.context.config.home().display(),
+                    e.chain()
+                );
+                self.context.event_log.warn("disk_failed", None, text);
+            }
+        }
+        self.rescue_stage() != before
+    }
+
+    fn rescue_to_folder(&self, stage: RescueStage) -> Result<()> {
+        let context = &self.context;
+        let set = |stage, not_before| {
+            *locked(&self.disk.rescue) = Rescue { stage, not_before, ..Rescue::default() };
+        };
+        let peers = self.peers.as_ref().filter(|peers| peers.replicas() > 0);
+        let lost = peers.and_then(|peers| peers.surviving_step().zip(peers.surviving_ranks()));
+        let is_new = stage == RescueStage::NotNeeded;
+        let Some((key, survivors)) = lost.filter(|_| !is_new || self.disk.is_folder_shared())
+        else {
+            set(RescueStage::NotNeeded, Duration::ZERO);
+            return Ok(());
+        };
+        let step = key.step.0;
+        if self.disk.sealed() >= Some(step) || (is_new && self.disk.has_seal(&key)?) {
+            set(RescueStage::Sealed(step), Duration::ZERO);
+        } else if is_new {
+            set(RescueStage::Due(step), context.clock.monotonic() + FOLDER_PAUSE);
+        }
+        let tier = &*context.disk;
+        let finish =
+            Finish { key: &key, tier, fence: || check_fence(tier, context.record.attempt) };
+        let copy = |rank| context.write_shard(&context.find_shard(&key, rank)?, tier);
+        self.take_part(&self.disk.rescue, &finish, &survivors, copy).map(drop)
+    }
+
+    /// Takes this rank's part in the bucket, if the step that has survived or a later one is due there.
+    pub(super) fn upload_for_lost_ranks(&self) {
+        let context = &self.context;
+        let Some((bucket, peers)) = self.bucket.as_ref().zip(self.peers.as_ref()) else { return };
+        let Some(key) = peers.surviving_step() else { return };
+        let step = key.step.0;
+        if bucket.sealed() >= Some(step) || self.is_fenced() {
+            return;
+        }
+        let later = Vec::from_iter(self.shards.lock().shards.range(step..).map(|it| *it.0));
+        // A new rank has no slot with the step that it resumed from.
+        let mut steps = later.into_iter().chain(context.is_parent(step).then_some(step));
+        let is_due = steps.any(|step| context.ask(|plan| plan.is_due_for_bucket(step)));
+        let Some(survivors) = is_due.then(|| peers.surviving_ranks()).flatten() else { return };
+        let copy = |rank| bucket.upload(&key, rank);
+        match self.take_part(&bucket.rescue, &bucket.finish(&key), &survivors, copy) {
+            Ok(false) => {}
+            Ok(true) => {
+                context.outcomes().set_upload(step, Outcome::Reached);
+                context.apply(Event::Arrived(Level::Object, step));
+                context.notifier.notify();
+            }
+            Err(e) => tracing::debug!("{key} is not in the bucket yet: {}", e.chain()),
+        }
+    }
+
+    /// Copies this rank's share, and seals the step or looks for its seal. True if it has found the seal now.
+    fn take_part(
+        &self,
+        rescue: &Mutex<Rescue>,
+        finish: &Finish<'_, impl Fn() -> Result<()>>,
+        survivors: &[u32],
+        copy: impl Fn(Rank) -> Result<()>,
+    ) -> Result<bool> {
+        let context = &self.context;
+        let Finish { key, tier, .. } = *finish;
+        let step = key.step.0;
+        let before = locked(rescue).clone();
+        if before.stage == RescueStage::Sealed(step)
+            || context.clock.monotonic() < before.not_before
+        {
+            return Ok(false);
+        }
+        let savers = context.savers_of(step)?;
+        let share = assign(&savers, survivors, &[context.config.rank]);
+        let written = RescueStage::Written { step };
+        let mut missing = share.clone();
+        missing.retain(|rank| before.stage != written || !before.share.contains(rank));
+        let is_sealed = finish.copy_missing(missing, copy).and_then(|()| {
+            if exists(tier, &key.file(SEAL))? {
+                return tier.confirm(&key.dir()).map(|()| true);
+            }
+            let seals = survivors.first() == Some(&context.config.rank);
+            Ok(seals && finish.seal_if_complete(&savers)?.is_empty())
+        });
+        let pause = match tier.kind() {
+            TierKind::Object => BUCKET_PAUSE.after(before.pause),
+            _ => FOLDER_LOOK,
+        };
+        let not_before = context.clock.monotonic() + pause;
+        *locked(rescue) = match is_sealed {
+            Ok(true) => {
+                tracing::info!("a node of the job is gone; {key} is in {} now", tier.address());
+                Rescue { stage: RescueStage::Sealed(step), ..Rescue::default() }
+            }
+            Ok(false) => Rescue { stage: written, share, not_before, pause },
+            Err(_) => Rescue { stage: RescueStage::Failed, share, not_before, pause },
+        };
+        is_sealed
+    }
+}
