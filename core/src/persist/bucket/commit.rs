@@ -14,7 +14,7 @@ use super::BucketLane;
 use crate::{
     catalog::{
         attempt::{self, Attempts},
-        commit::{Gathered, TierListing, gather},
+        commit::TierListing,
         holds::{Facts, Hold, holds},
         notes,
         resume_point::lineage_of,
@@ -22,13 +22,7 @@ use crate::{
         survey::look_for_seals,
     },
     error::{Error, ErrorKind, Result},
-    format::{
-        manifest::replicated::differences_in_words,
-        paths::{
-            ATTEMPTS, AttemptDir, CheckpointKey, attempt_file, parse_attempt_file, parse_step_dir,
-            ranks,
-        },
-    },
+    format::paths::{AttemptDir, CheckpointKey, attempt_file, parse_step_dir},
     tier::Tier,
     util::notify::locked,
 };
@@ -97,60 +91,10 @@ impl BucketLane {
 
     /// Seals a checkpoint whose shards are all in the bucket.
     pub(super) fn seal(&self, key: &CheckpointKey, savers: &[u32]) -> Result<()> {
-        let tier = &*self.tier;
-        if TierListing::of(tier, key)?.sealed {
+        if TierListing::of(&*self.tier, key)?.sealed {
             return Ok(());
         }
-        match gather(tier, key, savers)? {
-            Gathered::Complete(complete) => {
-                self.check_fence(tier)?;
-                complete.seal(tier).map(drop)
-            }
-            Gathered::Differ(list) => {
-                Err(Error::Broken { what: key.to_string(), why: differences_in_words(&list) })
-            }
-            Gathered::Deleted => Err(Error::Fenced { why: format!("{key} is being deleted") }),
-            // All ranks have uploaded their shards, so the bucket's listing is behind.
-            Gathered::Missing(missing) => Err(Error::Io {
-                what: format!("see the shards of {}", ranks(&missing)),
-                source: std::io::Error::other("the bucket does not list them yet"),
-            }),
-        }
-    }
-
-    /// Fails if the bucket has a record of a newer start, perhaps from another cluster.
-    /// Then nothing is sealed.
-    fn check_fence(&self, tier: &dyn Tier) -> Result<()> {
-        let own = self.context.record.attempt;
-        let names = tier.list(ATTEMPTS)?;
-        let newest = names.iter().filter_map(|entry| parse_attempt_file(&entry.name)).max();
-        // A listing may be behind, and a store without conditional writes may have let another start take
-        // the same number. So these two records are read by name.
-        match attempt::read_file(tier, &attempt_file(own.number), own.number) {
-            Ok((record, _)) if record.attempt.id != own.id => {
-                let why = format!(
-                    "another launch of this run has already registered as attempt {}",
-                    own.number
-                );
-                return Err(Error::Fenced { why: format!("{why}: {own} stops writing") });
-            }
-            Ok(_) | Err(Error::Damaged { .. }) => {}
-            Err(e) if e.is_not_found() => {}
-            Err(e) => return Err(e),
-        }
-        let next = match tier.open(&attempt_file(own.number + 1)) {
-            Ok(_) => Some(own.number + 1),
-            Err(e) if e.is_not_found() => None,
-            Err(e) => return Err(e),
-        };
-        match newest.max(next) {
-            Some(number) if number > own.number => Err(Error::Fenced {
-                why: format!(
-                    "a newer start of this run has begun (attempt {number}): {own} stops writing"
-                ),
-            }),
-            _ => Ok(()),
-        }
+        self.finish(key).seal(savers)
     }
 
     /// Deletes `victims`, and remembers those whose payloads stay for their readers.
