@@ -15,9 +15,11 @@ use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use super::{AGAIN, PeerLane};
 use crate::{
+    catalog::resume::Target,
     cluster::{convert, inventory::numbers, shared::JobNode},
     format::paths::{CheckpointKey, parse_step_dir},
     ids::Rank,
+    persist::finish::step_to_finish,
     tier::TierKind,
     util::{clock::Deadline, notify::locked, parallel::parallel_map},
 };
@@ -49,7 +51,8 @@ impl PeerLane {
     /// this start resumed from, which may still have those of an earlier start.
     pub(in crate::persist) fn surviving_step(&self) -> Option<CheckpointKey> {
         let parent = self.context.record.parent.filter(|_| self.replicas > 0);
-        self.complete().or(parent.map(|parent| parent.key()))
+        let complete = self.complete().into_iter().chain(parent.map(|parent| parent.key()));
+        step_to_finish(&self.context.record, complete, Target::Newest)
     }
 
     /// The saving ranks on live nodes, if a node of the job is gone.
