@@ -33,6 +33,7 @@ from tierkeep._base import _status
 from tierkeep._base._advice import Advisor
 from tierkeep._base._changes import Changes
 from tierkeep._base._facts import StepInfo
+from tierkeep._base._files import has_steps
 from tierkeep._base.settings._address import is_url
 from tierkeep._base.settings._job_name import derived
 from tierkeep._cluster.nodes import Nodes
@@ -322,7 +323,7 @@ class Session:
 
     def move_to_disk_if_needed(self, state: Any) -> None:
         """Opens the rank again with its RAM tier on disk, if memory has no room for `state`."""
-        if not self._may_be_on_disk() or _has_steps(self.settings["ram_dir"]):
+        if not self._may_be_on_disk() or has_steps(self.settings["ram_dir"]):
             return
         if why := self.taken_apart.call(self.handle.why_no_room, state):
             self._move_to_disk(why)
@@ -483,13 +484,9 @@ def _listens(path: str) -> bool:
             return False
 
 
-def _has_steps(ram_dir: str | bytes) -> bool:
-    return any(Path(os.fsdecode(ram_dir)).glob("[0-9]*/*/*"))
-
-
 def _give_back(ram_dir: str | bytes) -> None:
     """Deletes the directory of a run's slots if no slot holds a step, because data loaders
     need the space in /dev/shm.
     """
-    if not _has_steps(ram_dir):
+    if not has_steps(ram_dir):
         shutil.rmtree(ram_dir, ignore_errors=True)
