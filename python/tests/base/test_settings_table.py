@@ -45,7 +45,8 @@ def test_core_takes_its_settings_and_reads_their_variables():
     taken = set(re.findall(r'"(\w+)"(?= =>| \|)', configure[0]))
     timeouts = set(re.findall(r"^\| `(\w+_s)`", read("docs/reference/settings.md"), re.M))
     computed = {"savers", "object", "start_id", "derived_job", "numa_node", "never_skips"}
-    assert taken == {*having(CORE), *timeouts, *computed, "default_keep_last", "is_best_default"}
+    computed |= {"default_keep_last", "is_best_default", "is_one_node"}
+    assert taken == {*having(CORE), *timeouts, *computed}
 
     source = read("core/src/config.rs", "core/src/config/*.rs", "core/src/agent/client/**/*.rs")
     found = variables(" ".join(re.findall(r'"TIERKEEP_\w+"', source)))
