@@ -13,7 +13,10 @@ def nearest(path: Path) -> Path:
 
 def has_steps(ram_dir: str | bytes) -> bool:
     """Whether a run's directory in the RAM tier has a file of some step."""
-    return any(Path(os.fsdecode(ram_dir)).glob("[0-9]*/*/*"))
+    try:
+        return any(Path(os.fsdecode(ram_dir)).glob("[0-9]*/*/*"))
+    except PermissionError:  # The tier belongs to an agent that runs as another user.
+        return False
 
 
 def read(path: Path) -> str | None:
