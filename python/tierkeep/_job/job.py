@@ -202,8 +202,8 @@ class Job(Finder):
         """Call it before the first step. From now on, a stop signal no longer kills the process.
 
         Args:
-            resumed: the step that the user is told the job resumes from, unless it is 0.
-            is_finished: no step is left to train, which the user is told instead.
+            resumed: the step that the job resumes from. It is logged unless it is 0.
+            is_finished: no step is left to train, which is logged instead.
             takes_ctrl_c: whether the first Ctrl-C is a stop signal too, unless the script has
                 chosen the signals.
         """
