@@ -11,7 +11,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -167,8 +167,14 @@ def test_a_rank_touches_only_its_own_files_however_many_steps_are_kept():
 
 
 @contextlib.contextmanager
-def outage(lab: Lab, only: int | None = None, seconds_max: float = 30) -> Iterator[None]:
-    """Every call to the mounts blocks, as on NFS without its server. `only` names one node."""
+def outage(
+    lab: Lab, only: int | None = None, seconds_max: float = 30
+) -> Iterator[Callable[[], None]]:
+    """Every call to the mounts blocks, as on NFS without its server. `only` names one node.
+
+    The servers come back after `seconds_max`, so that a job that waits for them fails the test and
+    does not hang. Long work calls the result to show progress, which starts that time again.
+    """
     nodes = lab.nodes if only is None else [lab.nodes[only]]
     pids = [pid for node in nodes for pid in node.pids()]
     servers = [pid for pid in pids if Path(f"/proc/{pid}/comm").read_text() == "bindfs\n"]
@@ -178,12 +184,22 @@ def outage(lab: Lab, only: int | None = None, seconds_max: float = 30) -> Iterat
         for pid in servers:
             os.kill(pid, number)
 
-    send(signal.SIGSTOP)
-    rescue = threading.Timer(seconds_max, send, [signal.SIGCONT])
-    rescue.start()
-    try:
-        yield
+    def start_rescue() -> threading.Timer:
+        timer = threading.Timer(seconds_max, send, [signal.SIGCONT])
+        timer.start()
+        return timer
+
+    def renew() -> None:
+        nonlocal rescue
         assert not rescue.finished.is_set(), "training has waited for the end of the outage"
+        rescue.cancel()
+        rescue = start_rescue()
+
+    send(signal.SIGSTOP)
+    rescue = start_rescue()
+    try:
+        yield renew
+        renew()
     finally:
         rescue.cancel()
         send(signal.SIGCONT)
@@ -254,8 +270,10 @@ def test_training_continues_while_the_file_server_is_down(
             assert not any(job.each(f"(ckpt.step({step}, state), ckpt.stop_requested())[1]"))
 
     train(range(1, 4))
-    with outage(lab):
-        train(range(4, 400))
+    with outage(lab) as renew:
+        for first in range(4, 404, 20):
+            train(range(first, first + 20))
+            renew()
     job.each("ckpt.save(1000, state, tags=['last']).wait('disk', 60) and None")
     job.close()
 
