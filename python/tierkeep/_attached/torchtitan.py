@@ -24,7 +24,7 @@ from tierkeep._job import edits, launcher
 from tierkeep._job.managers import base, plan, run
 from tierkeep._job.managers.entries import fill_entries
 from tierkeep._job.patches import replaced
-from tierkeep._run import _new_settings
+from tierkeep._restore._request import Request
 from tierkeep._state import _pickles
 from tierkeep._tierkeep import Found
 from tierkeep.errors import InvalidError
@@ -239,7 +239,7 @@ def _load(theirs: Any, original: Callable[..., Any], step: int = -1) -> Any:
     edits.before_native_load(opened.job, tuned)
     result = _load_step(theirs, original, step, manager, opened)
     if result and newest is not None and edits.record_of(opened.job, newest) is not None:
-        edits.after_native_load(opened.job, tuned, newest, _new_settings.requested(None))
+        edits.after_native_load(opened.job, tuned, newest, Request().checked().apply_changes)
     return result
 
 

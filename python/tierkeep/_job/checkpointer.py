@@ -40,7 +40,7 @@ from tierkeep._restore._differences import Strict
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._rename import Rename
 from tierkeep._restore._request import Request
-from tierkeep._run import _atexit, _new_settings, _rollback
+from tierkeep._run import _atexit, _rollback
 from tierkeep._run._closer import Closer
 from tierkeep._run._events import Callback
 from tierkeep._run._policy import Policy
@@ -680,10 +680,9 @@ class Checkpointer:
             InvalidError: tierkeep would not be able to save this state later, because it contains
                 an unsupported value or exceeds the memory budget.
         """
-        grow = (grow,) if isinstance(grow, str) else tuple(grow)
+        request = Request(read_only, strict, include, exclude, rename, cast, grow, apply_changes)
+        request = request.checked()
         rollback, read_only, accept_older = map(flag, (rollback, read_only, accept_older))
-        request = Request(read_only, flag(strict), include, exclude, rename, flag(cast), grow)
-        request = request._replace(apply_changes=_new_settings.requested(apply_changes))
         self._restorer.check(state, request)
         if not read_only and self._is_left_to_launcher():
             launcher.begin()

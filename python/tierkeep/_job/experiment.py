@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
 from tierkeep._job import arguments, edits, inputs
 from tierkeep._job.arguments import Arguments
 from tierkeep._job.parts import HasParts, parts_of
+from tierkeep._restore._request import Request
 from tierkeep._tierkeep import Found
-
-#: With one of these arguments of `restore`, the script expects the model to differ.
-_OF_CHANGED_MODEL = ("rename", "grow", "exclude")
 
 
 class Experiment:
@@ -33,7 +30,7 @@ class Experiment:
         self._of_data = self._of_data or {inputs.DATA: inputs.of_data(data)}
 
     def compare(
-        self, job: HasParts, limit: object, how: Mapping[str, Any], found: Found | None = None
+        self, job: HasParts, limit: object, how: Request, found: Found | None = None
     ) -> None:
         """Raises if the checkpoint is of another experiment (`inputs.check`). All ranks call this.
 
@@ -44,9 +41,8 @@ class Experiment:
         """
         restorer, record = parts_of(job).restorer, edits.record_of(job, found)
         saved = record.inputs if record else None
-        is_expected = any(map(how.get, _OF_CHANGED_MODEL)) or how.get("strict", True) is not True
         of_model = dict(self._of_model)
-        if is_expected:
+        if how.expects_other_model:
             del of_model[inputs.MODEL]
         self._changed = inputs.check(job, record, of_model | self._of_data)
         if self.is_first and restorer.newest_step:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from tierkeep._restore import _merge, _rename, _resize, _training_state
@@ -50,7 +50,7 @@ class RestoreOptions(NamedTuple):
     #: Cast floats whose dtype differs.
     cast: bool = False
     #: Patterns of tensors that may have more rows than were saved.
-    grow: tuple[str, ...] = ()
+    grow: Iterable[str] = ()
     #: See `Context.undo`.
     undo: contextlib.ExitStack | None = None
     #: None unless the job continues the checkpoint's training.

@@ -14,37 +14,20 @@ after a restore.
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from tierkeep._base import _advice, _status
-from tierkeep._base.settings._checks import flag, switch
 from tierkeep._restore._differences import some
+from tierkeep._restore._request import APPLY_CHANGES
 from tierkeep._state._script import RANKS, Script, Values, describe_undone, warn_of_undone
 from tierkeep._state._types import MISSING
 from tierkeep._state.torch._tuning import FIRST_RATE, Starts, Tuning
-from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
 
-_VARIABLE = "TIERKEEP_APPLY_CHANGES"
 _DEVICE = "(device)"
 _LOGGED_MAX = 6
-
-
-def requested(argument: object) -> bool | None:
-    """The argument `apply_changes`, or else its variable. None if neither is set."""
-    if argument is None or (isinstance(argument, str) and not argument):
-        return switch(_VARIABLE) if os.environ.get(_VARIABLE) else None
-    value = flag(argument)
-    is_numpy_bool = type(value).__name__ in ("bool", "bool_")
-    if is_numpy_bool or (isinstance(value, int) and value in (0, 1)):
-        return bool(value)
-    raise InvalidError(
-        f"apply_changes = {argument!r:.200}: must be True or False. To change a setting such as "
-        "the learning rate, create the optimizer with the new value, and leave out apply_changes"
-    )
 
 
 class NewSettings:
@@ -78,7 +61,7 @@ class NewSettings:
 
         Args:
             record: the settings that the checkpoint records.
-            applies: the result of `requested`.
+            applies: `Request.apply_changes`.
             constants: more options of parameter groups that this training does not change.
         """
         tunings = self._starts.tunings(state)
@@ -256,7 +239,7 @@ class _Comparison:
 
 
 def _how_to_force() -> str:
-    of_command = f"`tierkeep run --apply-changes`, or set {_VARIABLE}=1"
+    of_command = f"`tierkeep run --apply-changes`, or set {APPLY_CHANGES}=1"
     return _advice.offer("{}", "apply_changes=True", otherwise=of_command)
 
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,14 +17,10 @@ from accelerate.utils import gather_object
 from torch.distributed.tensor import DTensor
 
 from tierkeep._base._facts import Restored
-from tierkeep._base.settings._checks import flag
 from tierkeep._job.carried_files import Files
 from tierkeep._job.checkpointer import Checkpointer
 from tierkeep._job.job import Job
-from tierkeep._restore._differences import Strict
-from tierkeep._restore._rename import Rename
-from tierkeep._restore._request import Request
-from tierkeep._run import _new_settings
+from tierkeep._restore._request import Request, patterns
 from tierkeep._state import _markers
 from tierkeep._state._paths import Exclude
 from tierkeep._state._script import split_record
@@ -69,10 +65,6 @@ def _refusal(why: str) -> InvalidError:
         f"tierkeep cannot save this job: {why}. To protect the framework's own checkpoints, "
         "use `tierkeep run RUN --folder OUTPUT_DIR -- COMMAND`"
     )
-
-
-def _patterns(given: Iterable[str] | None) -> tuple[str, ...]:
-    return (given,) if isinstance(given, str) else tuple(given or ())
 
 
 def _is_engine(model: Any) -> bool:
@@ -170,28 +162,18 @@ class RankState:
             self.saved[key] = model
 
     def fill(
-        self,
-        found: Found | None,
-        exclude: Iterable[str] | None = None,
-        *,
-        strict: Strict = True,
-        rename: Rename | None = None,
-        cast: bool = False,
-        grow: Iterable[str] = (),
-        skipped: Sequence[str] = (),
-        apply_changes: bool | None = None,
+        self, found: Found | None, request: Request, skipped: Sequence[str] = ()
     ) -> Restored | None:
         """Restores `found`, the checkpoint that all ranks have agreed on. The adapter itself reads
-        the `skipped` paths. The other arguments are those of `Checkpointer.restore`.
+        the `skipped` paths.
         """
-        exclude = (*_patterns(exclude), *(() if found else skipped))
+        exclude = (*patterns(request.exclude), *(() if found else skipped))
         skipped = [*skipped, *(engine.key for engine in self._engines)]
         if found and _LOOSE in self.big and _markers.at(self.first(found).tree, _LOOSE) is None:
             skipped.append(_LOOSE)  # Earlier releases did not save them.
         schedulers = [getattr(part, "scheduler", part) for part in self.saved.values()]
         exclude = (*exclude, *(skipped if found else ()))
-        request = Request(False, flag(strict), None, exclude, rename, flag(cast), _patterns(grow))
-        request = request._replace(apply_changes=_new_settings.requested(apply_changes))
+        request = request._replace(exclude=exclude)
         shared = (lambda own: (self.first(own), self.big)) if self._apart else None
 
         def plan_engines() -> Callable[[], None]:

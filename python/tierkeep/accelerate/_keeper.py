@@ -30,6 +30,7 @@ from tierkeep._job.job import Job
 from tierkeep._job.loaders import followed, of_accelerate
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
+from tierkeep._restore._request import Request
 from tierkeep._run import _rollback
 from tierkeep._run.checks.base import Framework
 from tierkeep._state._rng import Rng
@@ -131,7 +132,8 @@ class Keeper:
         """
         if not prepared(self.accelerator).models and self.ckpt.latest_step() is None:
             raise InvalidError("nothing is prepared: call accelerator.prepare(...) first")
-        if launcher.is_launched() and launcher.is_run(self._job.facts.run):
+        request = Request(False, strict, None, exclude, rename, cast, grow, apply_changes).checked()
+        if launcher.is_run(self._job.facts.run):
             launcher.begin()
             rollback_to = launcher.rollback_to() or rollback_to
         held = self._all()
@@ -144,15 +146,7 @@ class Keeper:
         )
         for place in self._places.values():
             place.saved_ranks = len(found.other_ranks) + 1 if found else self.ckpt.world_size
-        restored = held.fill(
-            found,
-            exclude,
-            strict=strict,
-            rename=rename,
-            cast=cast,
-            grow=grow,
-            apply_changes=apply_changes,
-        )
+        restored = held.fill(found, request)
         if found is not None:
             self._untrained.resumed(found.step)
             self._hooks.load(found, lambda: held.first(found))

@@ -17,6 +17,7 @@ from tierkeep._job.job import Job
 from tierkeep._job.patches import replaced
 from tierkeep._job.stop_rules import StopRules, log_no_step_left
 from tierkeep._job.unfinished import Stop
+from tierkeep._restore._request import Request
 from tierkeep._run import _rollback
 from tierkeep._state._rng import Rng
 from tierkeep._state.torch import _rates
@@ -180,7 +181,10 @@ class Start:
         self._is_compared, trainer = True, self.trainer
         _experiment.note_data(experiment, trainer)
         limit, step = (trainer.max_steps, trainer.max_epochs), _steps.step_of(trainer)
-        experiment.compare(self.job, limit, self._options.of_restore)
+        how = {
+            name: one for name, one in self._options.of_restore.items() if name in Request._fields
+        }
+        experiment.compare(self.job, limit, Request(**how))
         experiment.report(self.job, step, is_finished=is_finished, is_beyond_limit=self.is_ahead)
 
     def put_back(self) -> None:

@@ -15,7 +15,7 @@ from tierkeep._job.edits import Effect
 from tierkeep._job.experiment import Experiment
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
-from tierkeep._run import _new_settings
+from tierkeep._restore._request import Request
 from tierkeep.accelerate import _common
 from tierkeep.errors import InvalidError
 from tierkeep.transformers._compat import check_trainer
@@ -170,8 +170,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             self._experiment = _experiment_of(trainer)
         if self not in trainer.callback_handler.callbacks:
             trainer.add_callback(self)
-        how = {"exclude": exclude, "strict": strict, "rename": rename, "cast": cast, "grow": grow}
-        how["apply_changes"] = _new_settings.requested(apply_changes)
+        how = Request(False, strict, None, exclude, rename, cast, grow, apply_changes).checked()
         self.ckpt = self._training = None
         self._start = Start(trainer, self._options, how, self._way_in, self._stop, self._own_save)
         self.ckpt = self._start.ckpt

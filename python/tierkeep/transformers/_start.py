@@ -36,6 +36,7 @@ from tierkeep._job.job import Job
 from tierkeep._job.native import of_first_rank
 from tierkeep._job.patches import end_with, wrapped
 from tierkeep._job.unfinished import Stop
+from tierkeep._restore._request import Request
 from tierkeep._run import _rollback
 from tierkeep._run.checks.base import Framework
 from tierkeep._state._trainer_log import rows_of
@@ -77,7 +78,7 @@ class Start:
         self,
         trainer: Trainer,
         options: Mapping[str, Any],
-        how: State,
+        how: Request,
         way_in: WayIn,
         stop: Stop,
         around_save: Callable[..., Any],
@@ -163,11 +164,8 @@ class Start:
         if found is None:
             return None
         self.ending.restore_patience(fields["stateful_callbacks"])
-        is_changed = bool(how["exclude"] or how["rename"] or how["grow"])
         shards = _common.first_shard(job, found), found
-        folder = self.subclass.resume_folder(
-            shards, fields, is_changed or how["strict"] is not True
-        )
+        folder = self.subclass.resume_folder(shards, fields, how.expects_other_model)
         return self._look_for_best(self.patches.enter_context(folder))
 
     def _resume_natively(self, path: str, step: int, is_requested: bool) -> None:
@@ -179,7 +177,7 @@ class Start:
             )
         # A rollback gives up the saved state anyway. A run without checkpoints has no record of
         # the settings, so only the loaded ones can show an edit.
-        applies = self.how["apply_changes"]
+        applies = self.how.apply_changes
         if applies is None and (is_requested or self.found is None):
             applies = True
         _native.apply_changes(self.trainer, self.job, self.found, applies, self.patches)

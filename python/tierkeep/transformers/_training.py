@@ -98,7 +98,7 @@ class Training:
         skipped = [f"trainer/{FILES}"] if has_files else []
         # The sums of another run must not come with its weights.
         skipped += [*self._reference.skipped, *(_INTERNAL if found is None else ())]
-        self.held.fill(found, skipped=skipped, **start.how)
+        self.held.fill(found, start.how, skipped)
         self._reference.after_restore()
         self._resumes = found is not None
         if found is not None:
