@@ -48,7 +48,7 @@ def report(weight):
     print("\\nWEIGHT", round(float(weight)), flush=True)
 """
 
-#: An adapter for a trainer that tierkeep does not know, as ARCHITECTURE.md describes it.
+#: An adapter for a trainer that tierkeep does not know, as the manual describes it.
 _OWN_ADAPTER = """
 import numpy, tierkeep
 from tierkeep._job.decisions import Action

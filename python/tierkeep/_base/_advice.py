@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import threading
-from collections.abc import Iterator, Set
+from collections.abc import Iterator, Sequence, Set
 from contextvars import ContextVar
 
 from tierkeep._base._notes import add_note
@@ -109,3 +109,9 @@ def go_back(request: int | str, used: Set[str] = frozenset()) -> str:
 def new_run(used: Set[str] = frozenset()) -> str:
     """How to train from step 0. `used` is `Advisor.used`."""
     return f"use another run path, or start over with {go_back(0, used)}"
+
+
+def some(items: Sequence[object], count: int = 3) -> str:
+    """The first of many items, for a message."""
+    shown = ", ".join(map(str, items[:count]))
+    return f"{shown} and {len(items) - count} more" if len(items) > count else shown

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -63,3 +64,8 @@ class StepInfo:
     tiers: tuple[str, ...]
     metrics: dict[str, float] = field(default_factory=dict, hash=False)
     tags: tuple[str, ...] = ()
+
+
+def resumable(steps: Iterable[StepInfo]) -> list[StepInfo]:
+    """The checkpoints that a job could resume from."""
+    return [info for info in steps if info.complete and info.in_lineage]

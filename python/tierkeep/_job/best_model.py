@@ -17,6 +17,7 @@ import logging
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from tierkeep._base._facts import resumable
 from tierkeep._base.settings._checks import setting
 from tierkeep._base.settings._retention import Default
 from tierkeep._job import carried_files
@@ -61,11 +62,10 @@ class BestModels:
         self.steps: dict[str, int] = {}
         # If a tier does not answer, the next save takes the files.
         with contextlib.suppress(TierkeepError):
-            for info in ckpt.steps() if has_some else ():
+            for info in resumable(ckpt.steps()) if has_some else ():
                 own = f"{_TAG}{info.step}:"
                 names = (tag.removeprefix(own) for tag in info.tags if tag.startswith(own))
-                if info.complete and info.in_lineage:
-                    self.steps.update(dict.fromkeys(names, info.step))
+                self.steps.update(dict.fromkeys(names, info.step))
 
     def save(
         self,

@@ -33,6 +33,7 @@ from tierkeep._base.settings._core import core_settings
 from tierkeep._base.settings._table import value
 from tierkeep._cluster.ranks import identity
 from tierkeep._job import launcher
+from tierkeep._job.decisions import is_success
 from tierkeep._job.loop.loop import Limit, Loop
 from tierkeep._job.loop.options import check_options
 from tierkeep._job.parts import Parts
@@ -987,7 +988,7 @@ class Checkpointer:
     ) -> None:
         if not self._session.is_usable:
             return
-        if error is None or (isinstance(error, SystemExit) and error.code in (None, 0)):
+        if is_success(error):
             self.close()
             return
         self._closer.abort()
@@ -995,7 +996,7 @@ class Checkpointer:
     def _is_left_to_launcher(self) -> bool:
         """Whether a script with a loop of its own saves to the run of `tierkeep run`."""
         has_no_job = self._session.status.is_automatic
-        return has_no_job and launcher.is_launched() and launcher.is_run(self._session.name)
+        return has_no_job and launcher.is_run(self._session.name)
 
     def at_exit(self) -> None:
         """Closes this Checkpointer at the end of the process, if your script has not closed it.

@@ -58,8 +58,8 @@ def run() -> str:
 
 
 def is_run(destination: str | os.PathLike[str]) -> bool:
-    """Whether the command line names this run."""
-    return run_key(os.fspath(destination)) == run_key(run())
+    """Whether `tierkeep run` has started this process for this run."""
+    return is_launched() and run_key(os.fspath(destination)) == run_key(run())
 
 
 def places() -> dict[str, Any]:

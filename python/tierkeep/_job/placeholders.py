@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
-from tierkeep._base._facts import StepInfo
+from tierkeep._base._facts import StepInfo, resumable
 from tierkeep._tierkeep import Save
 
 logger = logging.getLogger("tierkeep")
@@ -52,7 +52,7 @@ class Durability:
 
 def stand_in(steps: Iterable[StepInfo], lost: int, tag: str | None = None) -> StepInfo | None:
     """The newest of `steps` before `lost` that can be resumed and has `tag`, if one is given."""
-    usable = (info for info in steps if info.complete and info.in_lineage and info.step < lost)
+    usable = (info for info in resumable(steps) if info.step < lost)
     named = (info for info in usable if tag is None or tag in info.tags)
     return max(named, key=lambda info: info.step, default=None)
 

@@ -13,7 +13,7 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, TypeVar
 
-from tierkeep._base._facts import StepInfo
+from tierkeep._base._facts import StepInfo, resumable
 from tierkeep._base.settings import _ignored
 from tierkeep._base.settings._address import run_key
 from tierkeep._cluster.nodes import reading
@@ -111,7 +111,7 @@ class OpenRun(Finder):
 
     def lineage(self) -> list[StepInfo]:
         """The checkpoints that a job could resume from, oldest first."""
-        return [info for info in self.ckpt.steps() if info.complete and info.in_lineage]
+        return resumable(self.ckpt.steps())
 
     def check_order(self, step: int) -> None:
         """Raises if this process has a newer step than `step`."""

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
 from typing import Literal
 
 from tierkeep._base import _advice
+from tierkeep._base._advice import some
 from tierkeep._state._paths import Keys, place
 from tierkeep.errors import MismatchError
 
@@ -117,8 +117,3 @@ def _likely_renames(old: list[str], new: list[str]) -> dict[str, str]:
         if "/" not in path and len(similar) == 1 and similar[0] not in renames.values():
             renames[path] = similar[0]
     return renames
-
-
-def some(paths: Sequence[str], count: int = 3) -> str:
-    """The first of many paths, for a message."""
-    return ", ".join(paths[:count]) + ", ..." * (len(paths) > count)

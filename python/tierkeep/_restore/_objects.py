@@ -14,9 +14,9 @@ import itertools
 from typing import Any
 
 from tierkeep._base import _advice
+from tierkeep._base._advice import some
 from tierkeep._restore import _arguments, _reached
 from tierkeep._restore._context import Context
-from tierkeep._restore._differences import some
 from tierkeep._restore._loads import Load, Stage
 from tierkeep._restore._modules import ModulePlan
 from tierkeep._restore._optimizers import Optimizers

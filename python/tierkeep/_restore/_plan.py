@@ -14,12 +14,13 @@ import functools
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from tierkeep._base._advice import some
 from tierkeep._restore import _merge, _rename, _resize, _training_state
 from tierkeep._restore._builder import Builder, Make, Source, collector_paused
 from tierkeep._restore._containers import Containers
 from tierkeep._restore._context import Context, Job
 from tierkeep._restore._copy_plan import CopyPlan
-from tierkeep._restore._differences import Differences, Strict, some
+from tierkeep._restore._differences import Differences, Strict
 from tierkeep._restore._loads import Loads
 from tierkeep._restore._objects import Objects
 from tierkeep._restore._saved_shards import SavedShards

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from tierkeep._base._advice import some
 from tierkeep._restore._context import Context
-from tierkeep._restore._differences import some
 from tierkeep._restore._loads import Load, Stage
 from tierkeep._state import _markers
 from tierkeep._state._paths import Keys, place

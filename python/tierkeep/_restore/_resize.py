@@ -17,10 +17,10 @@ from collections.abc import Iterator
 from typing import Any
 
 from tierkeep._base import _advice
+from tierkeep._base._advice import some
 from tierkeep._restore import _merge, _stages
 from tierkeep._restore._builder import Key, empty, key_of
 from tierkeep._restore._context import Context, Job
-from tierkeep._restore._differences import some
 from tierkeep._state import _encoded, _gaps, _markers, _script, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._rng import Rng

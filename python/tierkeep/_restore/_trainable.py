@@ -8,8 +8,8 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
+from tierkeep._base._advice import some
 from tierkeep._restore import _rename
-from tierkeep._restore._differences import some
 from tierkeep._state import _markers, _tree
 from tierkeep._state._paths import Exclude, Keys, place
 from tierkeep._state.torch import _masks, _optimizers, _reach, _trainable

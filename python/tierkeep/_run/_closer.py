@@ -161,7 +161,7 @@ class Closer:
         if last is None:
             return
         if session.nodes.has_own_agents or (session.world_size == 1 and session.settings["agent"]):
-            session.handle.end_with(last.step)  # Agents of all releases know this request.
+            session.handle.end_with(last.step)
         elif not (last.is_due_for_object if "object" in session.settings else last.is_due_for_disk):
             session.promote(last.step)  # Rank 0 follows, even if it closes much later.
 

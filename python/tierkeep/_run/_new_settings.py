@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from tierkeep._base import _advice, _status
-from tierkeep._restore._differences import some
+from tierkeep._base._advice import some
 from tierkeep._restore._request import APPLY_CHANGES
 from tierkeep._state._script import RANKS, Script, Values, describe_undone, warn_of_undone
 from tierkeep._state._types import MISSING

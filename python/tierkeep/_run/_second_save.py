@@ -19,7 +19,7 @@ import logging
 import os
 from typing import Any, NamedTuple
 
-from tierkeep._base._facts import StepInfo
+from tierkeep._base._facts import resumable
 from tierkeep._run._left_step import is_mark
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._saves import most_durable
@@ -71,7 +71,7 @@ class SecondSaves:
             return None
         if agreed.weights is None and not agreed.others:
             return None
-        old = [info for info in self._checkpoints() if info.step == step]
+        old = [info for info in resumable(self._session.steps()) if info.step == step]
         after_stop = self._restorer.after_stop
         self.replace(step)
         self._restorer.after_stop, self._restorer.newest_step = after_stop, step
@@ -131,7 +131,7 @@ class SecondSaves:
 
     def kept_before(self, step: int) -> int | None:
         """The newest checkpoint before `step` that retention is not deleting."""
-        older = [info for info in self._checkpoints() if info.step < step]
+        older = [info for info in resumable(self._session.steps()) if info.step < step]
         if self._keeps_one():
             every = self._of_durable_tier("keep_every")
             older = [info for info in older if info.pinned or (every and info.step % every == 0)]
@@ -146,9 +146,6 @@ class SecondSaves:
         settings = self._session.settings
         is_bucket = settings.get("object") == os.fsdecode(settings["destination"])
         return settings.get(f"object_{name}" if is_bucket else name)
-
-    def _checkpoints(self) -> list[StepInfo]:
-        return [info for info in self._session.steps() if info.complete and info.in_lineage]
 
 
 def _joined(reports: list[Any]) -> Change:

@@ -11,9 +11,11 @@ import logging
 import random
 import sys
 import zlib
+from collections.abc import Iterator
 from typing import Any
 
 from tierkeep._base.settings._versions import module_if_has
+from tierkeep._state import _encoded
 
 logger = logging.getLogger("tierkeep")
 
@@ -137,6 +139,34 @@ def imported_states() -> dict[str, Any]:
             state["cuda"] = torch.cuda.get_rng_state_all()
             state["cuda_device"] = _current_device(torch)
     return state
+
+
+@contextlib.contextmanager
+def kept() -> Iterator[None]:
+    """Undoes what the block draws from the global generators."""
+    before = Rng().state_dict()
+    try:
+        yield
+    finally:
+        Rng().load_state_dict(before)
+
+
+def plain(state: Any) -> Any:
+    """States of generators without tensors and arrays, so that `==` compares them."""
+    if _encoded.is_dense_tensor(state):
+        return _encoded.bytes_of(state)
+    if _encoded.is_plain_array(state):
+        return state.tolist()
+    if isinstance(state, dict):
+        return {key: plain(value) for key, value in state.items()}
+    if type(state) is tuple and _encoded.is_plain_array(state[1]):  # numpy's `RandomState`.
+        return tuple(map(plain, state))
+    return list(map(plain, state)) if type(state) is list else state
+
+
+def differing(states: dict[str, Any], others: dict[str, Any]) -> dict[str, Any]:
+    """Those of the plain `states` that `others` does not have."""
+    return {name: state for name, state in states.items() if state != others.get(name)}
 
 
 def is_generator(value: Any) -> bool:

@@ -30,6 +30,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from tierkeep._base import _advice
+from tierkeep._base._advice import some
 from tierkeep._state import _gaps, _jax, _markers, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._rng import Rng, checksums, separate
@@ -382,8 +383,7 @@ def describe_undone(changed: list[tuple[str, Any, Any]]) -> str:
         may_be_secret = isinstance(ours, str) or isinstance(now, str)
         shown = path if may_be_secret else f"{path} {ours!r} -> {now!r}"
         firsts.setdefault(json.dumps([ours, now]), shown)
-    summary, more = ", ".join([*firsts.values()][:_LOGGED_MAX]), len(firsts) - _LOGGED_MAX
-    return f"{summary} and {more} more" if more > 0 else summary
+    return some([*firsts.values()], _LOGGED_MAX)
 
 
 def _how_to_apply(paths: list[str], values: Values) -> str:

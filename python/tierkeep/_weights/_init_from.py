@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, S
 from typing import Any
 
 from tierkeep._base import _advice
+from tierkeep._base._advice import some
 from tierkeep._base._notes import add_note
 from tierkeep._base.settings._address import is_url
 from tierkeep._restore import _rename
@@ -377,7 +378,7 @@ class _Filling:
                 ", ".join(self._missing),
             )
         if self._unused:
-            unused = _some(self._unused)
+            unused = some(self._unused)
             logger.warning("init_from: the model does not use %s of %s", unused, self._where)
 
 
@@ -408,7 +409,7 @@ def _nothing(source: Source, weights: Iterable[Keys]) -> MismatchError:
     there, here = sorted(source.tensors), sorted(map(join_path, weights))
     return MismatchError(
         "no tensor of the source has the name of a tensor in the state: the source has "
-        f"{_some(there)}; the state has {_some(here)}"
+        f"{some(there) or 'none'}; the state has {some(here) or 'none'}"
         + _advice.offer(" ({} maps the names)", "rename=..."),
         [f"{path}: not in the source" for path in here],
     )
@@ -427,13 +428,13 @@ def _incomplete(source: str, missing: Sequence[str], unused: Sequence[str]) -> M
     if unused:
         advice = " If these are the same weights under other names, map them with {}."
         advice = _advice.offer(advice, "rename=...")
-        lines.append(f"Unused tensors of the source: {_some(unused)}.{advice}")
+        lines.append(f"Unused tensors of the source: {some(unused)}.{advice}")
     return MismatchError("\n".join(lines), differences)
 
 
 def _unsupported(paths: Sequence[str]) -> MismatchError:
     return MismatchError(
-        f"{_some(paths)} would keep the initial weights: init_from fills modules and tensors, but "
+        f"{some(paths)} would keep the initial weights: init_from fills modules and tensors, but "
         "not the copies inside other objects"
         + _not_strict(". Use {}, and set these from the model if the run starts at step 0"),
         [f"{path}: not filled by init_from" for path in paths],
@@ -442,7 +443,7 @@ def _unsupported(paths: Sequence[str]) -> MismatchError:
 
 def _untied(pairs: Sequence[str]) -> MismatchError:
     return MismatchError(
-        f"{_some(pairs)}: one tensor in the state, with different values in the source. Untie "
+        f"{some(pairs)}: one tensor in the state, with different values in the source. Untie "
         "them in the model" + _not_strict(", or use {} to keep only one of the values"),
         [f"{pair}: tied in the state, and different in the source" for pair in pairs],
     )
@@ -451,7 +452,7 @@ def _untied(pairs: Sequence[str]) -> MismatchError:
 def frozen_error(paths: Sequence[str]) -> MismatchError:
     """The error for a frozen base that the script has not loaded."""
     return MismatchError(
-        f"{_some(paths)}: frozen, and the source has other values. With trainable_only=True, "
+        f"{some(paths)}: frozen, and the source has other values. With trainable_only=True, "
         "tierkeep does not fill frozen parameters, because checkpoints leave them out. Load the "
         "base model in the script at every start"
         + _not_strict(". If you do, and it differs on purpose, use {}"),
@@ -461,8 +462,3 @@ def frozen_error(paths: Sequence[str]) -> MismatchError:
 
 def _not_strict(sentence: str) -> str:
     return _advice.offer(sentence, "strict=False")
-
-
-def _some(names: Sequence[str]) -> str:
-    shown = ", ".join(names[:3]) or "none"
-    return f"{shown} and {len(names) - 3} more" if len(names) > 3 else shown

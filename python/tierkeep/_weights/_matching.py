@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from tierkeep._base import _advice
-from tierkeep._restore._differences import some
+from tierkeep._base._advice import some
 from tierkeep._state._paths import Keys
 from tierkeep._state.models._compat import reported
 from tierkeep._state.torch import _modules, _optimizers, _wrappers

@@ -16,11 +16,11 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from tierkeep._base import _advice
+from tierkeep._base._advice import some
 from tierkeep._base._notes import add_note
 from tierkeep._base.settings._address import is_url
 from tierkeep._restore import _rename
 from tierkeep._restore._context import Job
-from tierkeep._restore._differences import some
 from tierkeep._restore._plan import Plan, RestoreOptions
 from tierkeep._state import _encoded, _jax, _markers, _nnx, _omegaconf, _tree, _types
 from tierkeep._state._gaps import Gap

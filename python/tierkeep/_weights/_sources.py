@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Collection
 from typing import Any
 
-from tierkeep._restore._differences import some
+from tierkeep._base._advice import some
 from tierkeep._state import _types
 from tierkeep._weights import _formats, _trees
 from tierkeep._weights._files import Weights, _Safetensors

@@ -17,7 +17,7 @@ from typing import Any
 from accelerate.utils import gather_object, save_fsdp_model, save_fsdp_optimizer
 
 from tierkeep._job import carried_files
-from tierkeep._state._rng import Rng
+from tierkeep._state import _rng
 from tierkeep._tierkeep import Found
 from tierkeep.accelerate._common import numbered, share_of_files
 from tierkeep.accelerate._compat import load_hooks, prepared, save_hooks
@@ -122,16 +122,13 @@ class Hooks:
                     "accelerator.register_load_state_pre_hook(...) before you restore"
                 )
             return
-        # The random numbers are already restored. A hook that creates a model draws some, so
-        # put them back afterwards.
-        rng = Rng().state_dict()
         is_sharded = self._accelerator.distributed_type.name in _SHARDED
-        with tempfile.TemporaryDirectory(prefix="tierkeep-") as folder:
+        # The random numbers are restored already, and a hook that creates a model draws some.
+        with _rng.kept(), tempfile.TemporaryDirectory(prefix="tierkeep-") as folder:
             carried_files.write(folder, files)
             models = [] if is_sharded else list(prepared(self._accelerator).models)
             for hook in hooks:
                 hook(models, folder)
-        Rng().load_state_dict(rng)
 
 
 def _new_folder(parent: Path, step: int) -> Path:

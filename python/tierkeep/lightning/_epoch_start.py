@@ -24,7 +24,7 @@ from typing import Any
 import torch
 
 from tierkeep._job.patches import replaced, wrapped
-from tierkeep._state._rng import Rng
+from tierkeep._state._rng import Rng, differing, plain
 from tierkeep._state._tree import is_object
 from tierkeep._state.torch._copies import copied
 from tierkeep.lightning import _compat, _host, _repeats
@@ -46,25 +46,14 @@ class Draws:
     def after_hooks(self, start_epoch: Callable[[Any], None], fetcher: Any) -> None:
         """Wraps the method that follows them. A resumed epoch reaches it without any hook."""
         if self._before is not None:
-            now = Rng().state_dict()
-            before = self._before.items()
-            self.states = {
-                name: old for name, old in before if _numbers(old) != _numbers(now[name])
-            }
+            used = differing(plain(self._before), plain(Rng().state_dict()))
+            self.states = {name: self._before[name] for name in used}
             self._before = None
         start_epoch(fetcher)
 
     def rewind(self) -> None:
         """Lets the hooks draw the same numbers again."""
         Rng().load_state_dict(Rng().state_dict() | self.states)
-
-
-def _numbers(state: Any) -> Any:
-    if isinstance(state, dict):
-        return _numbers(list(state.values()))
-    if isinstance(state, list | tuple):
-        return [_numbers(part) for part in state]
-    return state.tolist() if hasattr(state, "tolist") else state
 
 
 def repeat(trainer: Any, restored: Collection[str], base: Collection[str]) -> None:

@@ -17,9 +17,10 @@ import torch
 
 from tierkeep._base._changes import Changes
 from tierkeep._job.loaders.followed import Followed, Pass, Shared, State
-from tierkeep._job.loaders.generators import States, plain
+from tierkeep._job.loaders.generators import States
 from tierkeep._job.loaders.stateful import ByLoaderState
 from tierkeep._job.patches import replaced, wrapped
+from tierkeep._state._rng import plain
 from tierkeep.lightning import _compat, _host, _old_loaders
 
 

@@ -16,7 +16,7 @@ from orbax.checkpoint import RestoreArgs
 
 from tierkeep._restore._builder import Builder, Make, Source
 from tierkeep._state import _markers, _types
-from tierkeep._state._jax import path_key
+from tierkeep._state._jax import key_impl, path_key
 from tierkeep._state._paths import Exclude, Keys
 from tierkeep._tierkeep import join_path
 
@@ -26,7 +26,7 @@ jax: Any = _jax_module  # Parts of it have no types.
 def without_keys(tree: Any) -> tuple[Any, dict[str, str]]:
     """The tree with its typed random keys replaced by their data, and a map from paths to kinds."""
     kinds = {
-        path_text(path): _kind(leaf)
+        path_text(path): key_impl(leaf)
         for path, leaf in jax.tree_util.tree_leaves_with_path(tree)
         if _is_key(leaf)
     }
@@ -63,7 +63,7 @@ def own(target: Any) -> tuple[Any, dict[str, str]]:
         if not _is_key(value):
             return value
         data = jax.eval_shape(jax.random.key_data, value)
-        kinds[path_text(path)] = _kind(value)
+        kinds[path_text(path)] = key_impl(value)
         return jax.ShapeDtypeStruct(data.shape, data.dtype, sharding=value.sharding)
 
     return jax.tree_util.tree_map_with_path(leaf, target), kinds
@@ -153,13 +153,6 @@ def placeholders(target: Any) -> Exclude:
 
 def _is_key(leaf: Any) -> bool:
     return hasattr(leaf, "dtype") and jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key)
-
-
-def _kind(key: Any) -> str:
-    """The kind of typed random keys. Traces a function, because the keys may be abstract."""
-    kinds: list[str] = []
-    jax.eval_shape(lambda traced: kinds.append(str(jax.random.key_impl(traced))), key)
-    return kinds[0]
 
 
 def path_text(path: Any) -> str:

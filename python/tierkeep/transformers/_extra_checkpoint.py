@@ -23,7 +23,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from tierkeep._job.patches import replaced
-from tierkeep._state._rng import Rng
+from tierkeep._state import _rng
 
 _NOTE = ".tierkeep-extra"
 
@@ -63,15 +63,12 @@ def write(trainer: Any, save: Any, folder: Path) -> None:
     is_spare = folder.parent.name == _SPARE
     if is_spare:
         settings["output_dir"] = str(folder.parent)
-    numbers = Rng().state_dict()
-    try:
-        with (
-            replaced(trainer.args, **settings),
-            replaced(trainer, state=state, current_flos=trainer.current_flos),
-        ):
-            save(trainer.model_wrapped, None)
-    finally:
-        Rng().load_state_dict(numbers)
+    with (
+        _rng.kept(),
+        replaced(trainer.args, **settings),
+        replaced(trainer, state=state, current_flos=trainer.current_flos),
+    ):
+        save(trainer.model_wrapped, None)
     if trainer.is_world_process_zero() and not is_spare:
         with contextlib.suppress(FileNotFoundError):  # A subclass may have moved the folder.
             (folder.parent / _NOTE).write_text(f"{state.global_step} {_written_at(folder)}")

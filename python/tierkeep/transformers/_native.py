@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable
 from typing import Any
 
+from tierkeep._base._facts import resumable
 from tierkeep._job import edits
 from tierkeep._job.checkpointer import Checkpointer
 from tierkeep._job.job import Job
@@ -72,9 +73,7 @@ class TrainerSteps:
             folder = self._own().at(step, named)
             if folder is not None:
                 with contextlib.suppress(TierkeepError):  # The resume deals with a silent tier.
-                    if any(
-                        it.step == step and it.complete and it.in_lineage for it in ckpt.steps()
-                    ):
+                    if any(info.step == step for info in resumable(ckpt.steps())):
                         return None
             return folder
 

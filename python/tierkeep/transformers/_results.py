@@ -24,7 +24,7 @@ from typing import Any
 from tierkeep._job import launcher, results
 from tierkeep._job.native import of_first_rank
 from tierkeep._job.patches import wrapped
-from tierkeep._state._rng import Rng
+from tierkeep._state import _rng
 from tierkeep.accelerate._common import RankState
 from tierkeep.errors import CheckpointNotFoundError
 from tierkeep.transformers import _best
@@ -198,9 +198,9 @@ def beside_own(keeper: CheckpointCallback, trainer: Any) -> Iterator[None]:
     results.end(state.global_step, results.Output(_CHECKPOINTS, results.names_in(folder, kept)))
 
 
+@_rng.kept()
 def _write_model(trainer: Any, folder: str) -> None:
     """All ranks call this. The folder gets no `trainer_state.json`, so no job resumes from it."""
-    numbers = Rng().state_dict()
     is_ours = not os.path.lexists(folder)
     trainer.accelerator.wait_for_everyone()
     try:
@@ -217,7 +217,6 @@ def _write_model(trainer: Any, folder: str) -> None:
             *(folder, error),
         )
     trainer.accelerator.wait_for_everyone()
-    Rng().load_state_dict(numbers)
 
 
 def _write_extras(trainer: Any) -> Path:

@@ -89,7 +89,7 @@ class Start:
         self.subclass = _files.SubclassFiles(trainer, way_in is not WayIn.ATTACHED)
         self.ending = Ending(trainer)
         #: Whether the best checkpoint is kept even if the Trainer does not load it.
-        self.best_is_result = launcher.is_launched() and launcher.is_run(self.destination)
+        self.best_is_result = launcher.is_run(self.destination)
         metric = _best.metric_of(trainer.args, self.best_is_result)
         mode = "max" if trainer.args.greater_is_better else "min"
         self.ckpt = best_model.open_run(options, metric, mode)

@@ -14,10 +14,10 @@ import logging
 import os
 from pathlib import Path
 
+from tierkeep._base._advice import some
 from tierkeep._base._files import read, replace
 from tierkeep._base.settings._checks import switch
 from tierkeep._cluster.nodes.place import Place
-from tierkeep._cluster.ranks.group import listed
 from tierkeep._tierkeep import is_local_folder, parse_path
 from tierkeep.errors import InvalidError
 
@@ -71,19 +71,19 @@ def refusal(places: list[Place], *, is_shared: bool = False) -> str | None:
         logger.warning(
             "%s resumes from the shared folder, and skips what a start has saved under this path "
             "on the local disks of %s: check that the folder is mounted there",
-            *(run, listed(names)),
+            *(run, some(names, 8)),
         )
         return None
     has_older = any(place.folder_id for place in places)
     if has_older and switch("TIERKEEP_ACCEPT_OLDER", default=False):
-        logger.warning("the restore skips newer steps of %s on %s", run, listed(names))
+        logger.warning("the restore skips newer steps of %s on %s", run, some(names, 8))
         return None
     older = "set TIERKEEP_ACCEPT_OLDER=1" if has_older else f"delete {_file(run)}"
     advice = f"Run it there (Slurm: --nodelist={','.join(names)})"
     if {*names} <= {place.host for place in places}:
         advice = "Unless the run was deleted, check that they are mounted and were not wiped"
     return (
-        f"{run} was last saved on the local disks of {listed(names)}, and this job finds it on "
+        f"{run} was last saved on the local disks of {some(names, 8)}, and this job finds it on "
         f"none of those disks. {advice}. To start at step 0, run `tierkeep rm --force {run}`. To "
         f"resume from what this job's nodes have, {older}. A run in a bucket or a "
         "shared folder can move to any nodes"

@@ -26,12 +26,13 @@ import uuid
 from collections.abc import Callable
 from typing import Any
 
+from tierkeep._base._advice import some
 from tierkeep._cluster.nodes import domains, interfaces
 from tierkeep._cluster.nodes.job_agent import JobAgent, fingerprint
 from tierkeep._cluster.nodes.place import SHARED, Place
 from tierkeep._cluster.nodes.plan import Plan
 from tierkeep._cluster.ranks import jax_job
-from tierkeep._cluster.ranks.group import Group, listed
+from tierkeep._cluster.ranks.group import Group
 from tierkeep._cluster.ranks.store import until
 from tierkeep._tierkeep import JoinKey, KeyPair, encrypt, job_certificate
 from tierkeep.errors import UnavailableError
@@ -86,7 +87,7 @@ class Mesh:
 
     def addresses(self) -> str:
         """For messages."""
-        return listed([f"{node['name']} at {_endpoint(node)}" for node in self.nodes])
+        return some([f"{node['name']} at {_endpoint(node)}" for node in self.nodes], 8)
 
     def _agree_on_key(self) -> str | None:
         """The id of the key. None if there is no other node, or no storage to prove access to."""

@@ -16,9 +16,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
+from tierkeep._base._advice import some
 from tierkeep._cluster.nodes.place import MARKER, Place
 from tierkeep._cluster.nodes.probe import Sight
-from tierkeep._cluster.ranks.group import listed
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class Node:
 
 
 def _hosts(nodes: Iterable[Node]) -> str:
-    return listed([node.place.host for node in nodes])
+    return some([node.place.host for node in nodes], 8)
 
 
 def needs_probe(nodes: list[Node]) -> bool:

@@ -16,7 +16,7 @@ import enum
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from tierkeep._cluster.ranks.group import listed
+from tierkeep._base._advice import some
 
 #: What a memory limit must leave beside the slots, so that an agent does not endanger the job.
 _AGENT_BYTES = 256 << 20
@@ -51,7 +51,7 @@ class Choice(NamedTuple):
 def choose(nodes: Sequence[NodeMemory], slots: int, *, are_slots_fixed: bool) -> Choice:
     """`are_slots_fixed`: the user has set `slots`, and has thereby chosen the use of memory."""
     if tight := [node.host for node in nodes if not _fits_agent(node, slots)]:
-        return Choice(Protection.FOLDER, f"memory is short on {listed(tight)}")
+        return Choice(Protection.FOLDER, f"memory is short on {some(tight, 8)}")
     if are_slots_fixed:
         return Choice(Protection.AGENTS, "it has set `slots`")
     replica_bytes = _REPLICA_SLOTS * max(node.state_bytes for node in nodes)
@@ -61,7 +61,7 @@ def choose(nodes: Sequence[NodeMemory], slots: int, *, are_slots_fixed: bool) ->
         if (slots + _FURTHER_SLOTS) * node.state_bytes + replica_bytes > node.room_bytes
     ]
     if tight:
-        return Choice(Protection.AGENTS, f"the memory of {listed(tight)} has no room for them")
+        return Choice(Protection.AGENTS, f"the memory of {some(tight, 8)} has no room for them")
     return Choice(Protection.REPLICAS)
 
 

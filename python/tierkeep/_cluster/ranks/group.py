@@ -24,6 +24,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from tierkeep import errors
+from tierkeep._base._advice import some
 from tierkeep._cluster.ranks.store import Store, distributed, store_of, torch_store, until
 from tierkeep.errors import DeadlineError, TierkeepError, UnavailableError
 
@@ -43,12 +44,6 @@ _groups_by_id: collections.Counter[str] = collections.Counter()
 Judge = Callable[[list[Any]], Any]
 #: Polls a condition for some seconds, and returns whether it has come true.
 _Wait = Callable[[Callable[[], object], float], bool]
-
-
-def listed(items: list[Any]) -> str:
-    """For messages: the first few items."""
-    more = f" and {len(items) - 8} more" if len(items) > 8 else ""
-    return ", ".join(map(str, items[:8])) + more
 
 
 class Group:
@@ -281,7 +276,7 @@ def _decide_by_messages(dist: Any, ranks: Sequence[int], own: Any, judge: Judge)
 
 
 def _late(ranks: list[int]) -> str:
-    return json.dumps({"late": listed(ranks)})
+    return json.dumps({"late": some(ranks, 8)})
 
 
 def _late_ranks(answer: str) -> str | None:

@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from tierkeep._job.loaders import endless, position, sampled, stateful
-from tierkeep._job.loaders.generators import differing
 from tierkeep._job.loaders.parts import is_loader, length_of, parts_of, samplers_of
 from tierkeep._job.loaders.position import Change, Position
 from tierkeep._job.loaders.readers import (
@@ -32,6 +31,7 @@ from tierkeep._job.loaders.readers import (
 from tierkeep._job.loaders.replayed import ByIterator
 from tierkeep._job.loaders.wrapped import ByInnerLoaders
 from tierkeep._state import _data_libraries, _tree
+from tierkeep._state._rng import differing
 from tierkeep._state._types import MISSING
 from tierkeep._state.torch import _data_position
 from tierkeep.errors import InvalidError

@@ -16,13 +16,14 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from tierkeep._job.loaders import checksums
-from tierkeep._job.loaders.generators import Generators, States, differing
+from tierkeep._job.loaders.generators import Generators, States
 from tierkeep._job.loaders.parts import is_loader, length_of, parts_of, samplers_of
 from tierkeep._job.loaders.passes import Follower, Passes, Plan
 from tierkeep._job.loaders.position import Change, Position
 from tierkeep._job.loaders.readers import Context, Doubt, Reader, accessors_of, cannot_follow
 from tierkeep._job.loaders.replayed import AHEAD_MAX, ByIterator, other_last_batch
 from tierkeep._job.loaders.watched import Watch
+from tierkeep._state._rng import differing
 from tierkeep._state._variables import attributes
 
 logger = logging.getLogger("tierkeep")

@@ -18,13 +18,14 @@ from typing import Any
 
 from tierkeep._base._changes import Changes
 from tierkeep._job.loaders.data import Data, reader_of
-from tierkeep._job.loaders.generators import Generators, States, differing, origin_of, plain
+from tierkeep._job.loaders.generators import Generators, States, origin_of
 from tierkeep._job.loaders.parts import Counters, parts_of, samplers_of
 from tierkeep._job.loaders.position import Change, Position, change_of
 from tierkeep._job.loaders.readers import Context, Reader
 from tierkeep._job.loaders.replayed import ByIterator
 from tierkeep._job.loaders.sampled import BySampler
 from tierkeep._state import _data_libraries
+from tierkeep._state._rng import differing, plain
 from tierkeep._tierkeep import encode_tree
 
 State = dict[str, Any]

@@ -16,7 +16,7 @@ from typing import Any
 
 from tierkeep._job.loaders.parts import parts_of
 from tierkeep._state import _data_libraries, _encoded, _tree
-from tierkeep._state._rng import is_generator
+from tierkeep._state._rng import is_generator, plain
 from tierkeep._state._variables import attributes
 
 #: Plain states by name. The name of a generator of the data is its path, and begins with a dot.
@@ -98,27 +98,9 @@ class Generators:
         return found | {name: _encoded.accessors(one) for name, one in self.own().items()}
 
 
-def plain(state: Any) -> Any:
-    """States of generators without tensors and arrays, so that `==` compares them."""
-    if _encoded.is_dense_tensor(state):
-        return _encoded.bytes_of(state)
-    if _encoded.is_plain_array(state):
-        return state.tolist()
-    if isinstance(state, dict):
-        return {key: plain(value) for key, value in state.items()}
-    if type(state) is tuple and _encoded.is_plain_array(state[1]):  # numpy's `RandomState`.
-        return tuple(map(plain, state))
-    return state
-
-
 def origin_of(state: Any) -> int:
     """A checksum by which ranks see that a generator has begun with the same numbers."""
     return zlib.crc32(repr(plain(state)).encode())
-
-
-def differing(states: States, others: States) -> States:
-    """Those of `states` that `others` does not have."""
-    return {name: state for name, state in states.items() if state != others.get(name)}
 
 
 def _routes_to_generators(data: Any) -> list[_Route]:

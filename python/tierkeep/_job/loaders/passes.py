@@ -23,13 +23,14 @@ from collections.abc import Iterator
 from typing import Any
 
 from tierkeep._job.loaders import position
-from tierkeep._job.loaders.generators import States, differing
+from tierkeep._job.loaders.generators import States
 from tierkeep._job.loaders.parts import has_only_samplers_of
 from tierkeep._job.loaders.position import Change, Position
 from tierkeep._job.loaders.readers import Doubt, Reader, nexts
 from tierkeep._job.loaders.replayed import ByIterator
 from tierkeep._job.loaders.sampled import BySampler
 from tierkeep._state import _data_libraries
+from tierkeep._state._rng import differing
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")

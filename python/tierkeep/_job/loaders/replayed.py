@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from tierkeep._job.loaders import checksums
-from tierkeep._job.loaders.generators import States, differing, plain
+from tierkeep._job.loaders.generators import States
 from tierkeep._job.loaders.parts import Counters, is_loader, parts_of, set_epoch
 from tierkeep._job.loaders.position import Change, Position
 from tierkeep._job.loaders.readers import (
@@ -34,6 +34,7 @@ from tierkeep._job.loaders.readers import (
     nexts,
 )
 from tierkeep._state import _data_libraries
+from tierkeep._state._rng import differing, plain
 from tierkeep._state._variables import attributes
 
 logger = logging.getLogger("tierkeep")

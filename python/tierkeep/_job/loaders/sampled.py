@@ -21,7 +21,7 @@ from typing import Any
 
 from tierkeep._base.settings._versions import require_names
 from tierkeep._job.loaders.checksums import checksum, of_first_row
-from tierkeep._job.loaders.generators import Generators, States, differing
+from tierkeep._job.loaders.generators import Generators, States
 from tierkeep._job.loaders.parts import Counters, has_only_samplers_of, loader_class, samplers_of
 from tierkeep._job.loaders.position import Change, Position, is_divided_otherwise
 from tierkeep._job.loaders.readers import (
@@ -36,6 +36,7 @@ from tierkeep._job.loaders.readers import (
 )
 from tierkeep._job.loaders.replayed import AHEAD_MAX
 from tierkeep._job.loaders.workers import WorkerNumbers
+from tierkeep._state._rng import differing
 from tierkeep._state._variables import attributes
 from tierkeep._state.torch import _data_position
 

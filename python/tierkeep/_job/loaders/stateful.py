@@ -20,11 +20,12 @@ from typing import Any
 from tierkeep._base import _advice
 from tierkeep._job.loaders import of_accelerate, sampled
 from tierkeep._job.loaders.checksums import checksum
-from tierkeep._job.loaders.generators import States, plain
+from tierkeep._job.loaders.generators import States
 from tierkeep._job.loaders.parts import loader_class, parts_of
 from tierkeep._job.loaders.position import Change, Position
 from tierkeep._job.loaders.readers import Context, Reader, accessors_of, cannot_follow, nexts
 from tierkeep._state import _data_libraries
+from tierkeep._state._rng import plain
 from tierkeep._state._variables import attributes
 from tierkeep._state.torch import _data_position, _loader_start
 from tierkeep.errors import InvalidError

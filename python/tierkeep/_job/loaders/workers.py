@@ -18,9 +18,10 @@ import sys
 import types
 from typing import Any
 
-from tierkeep._job.loaders.generators import Generators, States, differing
+from tierkeep._job.loaders.generators import Generators, States
 from tierkeep._job.loaders.replayed import AHEAD_MAX
 from tierkeep._state import _data_libraries
+from tierkeep._state._rng import differing
 
 #: An entry begins with the number of batches so far, and with its length.
 _HEAD = struct.Struct("QQ")

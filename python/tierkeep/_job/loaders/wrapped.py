@@ -26,13 +26,14 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from tierkeep._job.loaders import of_accelerate
-from tierkeep._job.loaders.generators import States, differing
+from tierkeep._job.loaders.generators import States
 from tierkeep._job.loaders.parts import loader_class
 from tierkeep._job.loaders.position import Change, Position, strides
 from tierkeep._job.loaders.readers import Context, Doubt, Reader, nexts
 from tierkeep._job.loaders.replayed import AHEAD_MAX, FIRST_BATCH, ByIterator
 from tierkeep._job.loaders.sampled import BySampler
 from tierkeep._state import _data_libraries
+from tierkeep._state._rng import differing
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")

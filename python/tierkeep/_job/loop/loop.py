@@ -94,10 +94,14 @@ class Loop:
         self._batches = Batches(data)
         self._saves = not flag(restore.get("read_only"))
         #: Whether `tierkeep run` has started the script for this run, and waits for its reports.
-        self._is_launched = self._saves and launcher.is_launched() and launcher.is_run(session.name)
+        self._is_launched = self._saves and launcher.is_run(session.name)
         self._job = Job(ckpt, WayIn.LOOP)
         if self._is_launched:
-            restore = _with_rollback_of_launcher(restore)
+            # The flag replaces a request that the script may have from earlier.
+            restore = {
+                **restore,
+                "rollback_to": launcher.rollback_to() or restore.get("rollback_to"),
+            }
             launcher.begin()
             launcher.train_further()
         self._metrics: dict[str, float] | None = None
@@ -431,9 +435,3 @@ class Loop:
             "some ranks evaluate, still call report on every rank: the others pass no arguments",
             *(lost.step, lost.error),
         )
-
-
-def _with_rollback_of_launcher(restore: Mapping[str, Any]) -> Mapping[str, Any]:
-    """`tierkeep run --rollback-to` replaces a request that the script may have from earlier."""
-    request = launcher.rollback_to()
-    return restore if request is None else {**restore, "rollback_to": request}

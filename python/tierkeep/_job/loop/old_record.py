@@ -7,9 +7,10 @@ import json
 import zlib
 from typing import Any
 
-from tierkeep._job.loaders.generators import States, origin_of, plain
+from tierkeep._job.loaders.generators import States, origin_of
 from tierkeep._state._encoded import array_of
 from tierkeep._state._old_json import decoded
+from tierkeep._state._rng import plain
 
 
 def members(text: str, origins: dict[str, Any]) -> dict[str, Any]:

@@ -22,6 +22,7 @@ import os
 from pathlib import Path
 
 from tierkeep._base import _status
+from tierkeep._base._facts import resumable
 from tierkeep._base.settings._address import is_url
 from tierkeep._job.checkpointer import Checkpointer
 from tierkeep._job.managers.base import Manager
@@ -138,7 +139,7 @@ class Pending:
 
     def _clear(self, manager: Manager, newest: int) -> bool:
         """Returns whether the job needs a native step, because the run lacks the requested one."""
-        ours = {info.step for info in self._ckpt.steps() if info.complete and info.in_lineage}
+        ours = {info.step for info in resumable(self._ckpt.steps())}
         if self._is_marked(manager):
             return self._step not in ours
         native = manager.native_steps()

@@ -23,7 +23,7 @@ from typing import Any
 from tierkeep._base.settings._versions import module_if_has
 from tierkeep._run.checks.base import Check, Facts, Saved
 from tierkeep._state import _encoded, _tree, _types, _variables
-from tierkeep._state._rng import Rng
+from tierkeep._state._rng import Rng, plain
 from tierkeep._state._variables import attributes, kind_of
 from tierkeep._state.torch import _data_position
 
@@ -280,7 +280,7 @@ def _position(kind: str, value: Any) -> Any:
     """A small value that changes when training uses the object."""
     members = attributes(value)
     if kind == _RANDOM and (accessors := _encoded.accessors(value)):
-        return _frozen(accessors.state_dict())
+        return plain(accessors.state_dict())
     if kind == "optimizer" and "opt_state" in members:  # Flax replaces the array at each step.
         return [id(leaf) for leaf in sys.modules["jax"].tree.leaves(value)[-8:]]
     if kind == "optimizer":  # SGD without momentum has no state.
@@ -291,24 +291,15 @@ def _position(kind: str, value: Any) -> Any:
     return None
 
 
-def _frozen(state: Any) -> Any:
-    """The state of a generator, in a form that `==` compares."""
-    if isinstance(state, dict):
-        return [_frozen(value) for value in state.values()]
-    if isinstance(state, tuple) and (len(state),) not in _RANDOM_SHAPES:
-        return [_frozen(value) for value in state]
-    return state.tolist() if hasattr(state, "tolist") else state
-
-
 def _global_generators() -> dict[str, tuple[Any, Any]]:
     """Maps the name of each process-wide generator to its seed, if that is known, and its state."""
     found: dict[str, tuple[Any, Any]] = {"Python's random": (None, random.getstate())}
     if numpy := module_if_has("numpy.random", "get_state"):
-        found["numpy.random"] = None, _frozen(numpy.get_state(legacy=False))
+        found["numpy.random"] = None, plain(numpy.get_state(legacy=False))
     if torch := _types.torch_if_imported():
-        found["torch"] = torch.initial_seed(), _frozen(torch.get_rng_state())
+        found["torch"] = torch.initial_seed(), plain(torch.get_rng_state())
         for index, one in enumerate(torch.cuda.default_generators):
-            found[f"cuda:{index}"] = one.initial_seed(), _frozen(one.get_state())
+            found[f"cuda:{index}"] = one.initial_seed(), plain(one.get_state())
     return found
 
 
@@ -333,9 +324,9 @@ def _has_drawn(before: tuple[Any, Any], now: tuple[Any, Any], seeds: int) -> boo
         return True
     torch = sys.modules["torch"]
     generator = torch.Generator()
-    generator.set_state(torch.tensor(before[1], dtype=torch.uint8, device="cpu"))
+    generator.set_state(torch.frombuffer(bytearray(before[1]), dtype=torch.uint8))
     for _ in range(seeds):
         torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator)
-        if _frozen(generator.get_state()) == now[1]:
+        if plain(generator.get_state()) == now[1]:
             return False
     return True

@@ -28,10 +28,10 @@ from pathlib import Path
 from typing import Any
 
 from tierkeep._base import _advice
+from tierkeep._base._advice import some
 from tierkeep._base._files import read, replace
 from tierkeep._base.settings._address import is_url
 from tierkeep._cluster.ranks.entries import SharedEntries
-from tierkeep._cluster.ranks.group import listed
 from tierkeep._cluster.ranks.store import until
 from tierkeep._restore._plan import RestoreOptions
 from tierkeep._restore._request import Request
@@ -198,7 +198,9 @@ class RankCheck(Check):
                     groups.setdefault(keys[:1], []).append(keys)
             self._reported.update(groups)
         rows = groups.values()
-        return listed([place(one) + f" (and {len(more)} more)" * bool(more) for one, *more in rows])
+        return some(
+            [place(one) + f" (and {len(more)} more)" * bool(more) for one, *more in rows], 8
+        )
 
     # -- files in the run's folder -----------------------------------------------------------
 
