@@ -3,8 +3,9 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
-    os::unix::process::CommandExt,
-    path::PathBuf,
+    io::ErrorKind,
+    os::unix::{fs::MetadataExt, process::CommandExt},
+    path::{Path, PathBuf},
     process::Command,
     sync::Mutex,
     time::Instant,
@@ -126,12 +127,27 @@ fn check_stories(
     );
 }
 
+/// Creates and locks `root`. Waits if another process runs the same seed, as the tests of two checkouts may.
+fn reserve(root: &Path) -> File {
+    loop {
+        // That process deletes the folder before it unlocks it.
+        let lock = match fs::create_dir_all(root).and_then(|()| File::open(root)) {
+            Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::AlreadyExists) => {
+                continue;
+            }
+            other => other.unwrap(),
+        };
+        lock.lock().unwrap();
+        if root.metadata().is_ok_and(|now| now.ino() == lock.metadata().unwrap().ino()) {
+            return lock;
+        }
+    }
+}
+
 /// Runs the calling test in a child process, and returns what that printed.
 pub fn story(seed: u64, worker: usize) -> String {
     let root = root(seed);
-    fs::create_dir_all(&root).unwrap();
-    let lock = File::open(&root).unwrap();
-    lock.try_lock().expect("another simulation runs this seed now");
+    let _lock = reserve(&root);
     let _ = fs::remove_dir_all(root.join("nodes")); // Left by a run that was interrupted.
     // One thread runs at a time, and on one core they take turns several times faster.
     let mut core = CpuSet::new();
