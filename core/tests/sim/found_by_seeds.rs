@@ -416,3 +416,26 @@ fn lost_answer_of_a_live_peer_delays_the_repair_of_a_disk_replica_only_briefly()
         Ok(())
     });
 }
+
+/// The job resumes from a kept step whose shards are on the disks, but whose marks are not.
+#[test]
+fn disk_that_has_a_shard_but_no_room_for_its_mark_holds_up_no_save() {
+    seeds::check(1, 1, |cluster, seed| {
+        let setup = Setup { keep: Keep::Multiples, is_ram_tight: true, ..plain_setup(3) };
+        let mut trial = start(cluster, seed, setup)?;
+        disk::set_health(2, disk::Health::Hanging);
+        assert!(trial.run.save(Level::Peer)?);
+        os::sleep(Duration::from_secs(1));
+        (0..3).for_each(|node| cluster.kill_agent(node));
+        trial.run.job.kill();
+        trial.clear_faults();
+        (0..3).for_each(|node| cluster.start_agent(node));
+        trial.restart()?;
+        disk::set_health(0, disk::Health::Full);
+        trial.run.oracle.disk_fails();
+        for _ in 0..3 {
+            assert!(trial.run.save(Level::Disk)?);
+        }
+        Ok(())
+    });
+}

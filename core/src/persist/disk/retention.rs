@@ -87,6 +87,11 @@ impl DiskLane {
         match mark() {
             // It has no slot for another try. The disk copies the marks from its peers when it has room.
             Err(e) if is_broken(&e) && self.is_unreplicated(key.step.0) => Ok(()),
+            // A shard without its mark does not count, so this disk has refused the step after all.
+            Err(e) if is_broken(&e) && self.now() == Some(key.step.0) => {
+                let is_stored = self.write_to_other_disk(key.step.0, &e).is_ok();
+                if is_stored && self.mark_on_other_disk(key) { Ok(()) } else { Err(e) }
+            }
             marked => marked,
         }
     }

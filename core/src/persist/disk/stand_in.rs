@@ -39,7 +39,7 @@ impl DiskLane {
         }
     }
 
-    fn write_to_other_disk(&self, step: u64, refusal: &Error) -> Result<()> {
+    pub(super) fn write_to_other_disk(&self, step: u64, refusal: &Error) -> Result<()> {
         let replica = self.replica.as_ref().ok_or_else(|| refusal.shared())?;
         let shard = self.shards.get(step);
         let stand_in = replica.stand_in(step, shard.as_ref().map_or(0, |it| it.payload.len()))?;
