@@ -439,3 +439,9 @@ fn disk_that_has_a_shard_but_no_room_for_its_mark_holds_up_no_save() {
         Ok(())
     });
 }
+
+#[test]
+fn slow_disk_delays_the_upload_of_a_kept_step_by_one_save_at_most() {
+    use requeue::one_more_tier::{judge, lose_the_cluster_as_an_upload_ends};
+    seeds::check_pairs(4, 1, lose_the_cluster_as_an_upload_ends, judge);
+}
