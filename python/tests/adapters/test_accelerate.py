@@ -27,6 +27,7 @@ from tierkeep._job.job import Job
 from tierkeep.accelerate import Keeper
 from tierkeep.accelerate._common import RankState
 from tierkeep.accelerate._keeper import _Count
+from tierkeep.accelerate._passes import FollowedPlace, Place
 
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
 
@@ -336,6 +337,17 @@ def test_default_loader_resumes_at_its_batch_without_a_warning(
     resumed = [row for stop in (2, 5, 7, 9, 17) for row in read_rows(run, stop, **options)]
     assert resumed == expected
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+def test_default_loader_that_was_saved_without_a_position_is_reported_once(
+    run, caplog, monkeypatch
+):
+    with monkeypatch.context() as patch:  # As in the checkpoints of release 0.3.0.
+        patch.setattr(FollowedPlace, "state_dict", Place.state_dict)
+        read_rows(run, 2)
+    read_rows(run, 4)
+    read_rows(run, 6)
+    assert caplog.text.count("has saved dataloader without its position") == 1
 
 
 def test_only_a_loader_that_resumes_with_other_rows_is_reported(

@@ -61,6 +61,12 @@ class FollowedPlace(Place):
 
     def _of_earlier_release(self, state: State) -> State | None:
         """Only a stateful loader had a position, and that has no numbers of rows or ranks."""
+        if not self._loader.use_stateful_dataloader and self._shared.rank == 0:
+            logger.warning(
+                "an earlier release has saved %s without its position, so its epoch starts again, "
+                "unless your script calls skip_first_batches. Later checkpoints have the position",
+                self._name,
+            )
         if not self._loader.use_stateful_dataloader or not state["place"]:
             return None
         batches = _data_position.batches_in_epoch(self._loader.base_dataloader, state["place"])
