@@ -112,6 +112,28 @@ def test_scheduler_inside_a_saved_scheduler_is_not_missed(run: Path, caplog: Log
     assert not warnings(caplog)
 
 
+class Agent(torch.nn.Linear):
+    def __init__(self):
+        super().__init__(2, 2)
+        self.optimizers = [torch.optim.Adam(self.parameters())]
+        self.scheduler = torch.optim.lr_scheduler.StepLR(self.optimizers[0], 1)
+
+
+@pytest.mark.parametrize("is_complete", [False, True])
+def test_optimizer_in_an_attribute_of_the_model_is_found(is_complete, run, caplog):
+    agent = Agent()
+    state = {"model": agent}
+    if is_complete:
+        state |= {"optim": agent.optimizers, "sched": agent.scheduler}
+    with tierkeep.Checkpointer(run) as ckpt:
+        for _ in ckpt.loop(state, 2):
+            agent(torch.ones(2)).sum().backward()
+            agent.optimizers[0].step()
+            agent.scheduler.step()
+    text = "".join(warnings(caplog))
+    assert ["`agent.optimizers[0]`" in text, "`agent.scheduler`" in text] == [not is_complete] * 2
+
+
 def test_objects_without_progress_are_not_missed(run: Path, caplog: Log) -> None:
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters())

@@ -147,5 +147,26 @@ def training_objects() -> list[tuple[str, str, Any]]:
     def enters(value: Any) -> bool:
         return not is_ours(value) and kind_of(value) in (None, "object", "scheduler")
 
-    found = ((name, kind_of(value), value) for name, value in reachable(variables(), enters))
-    return [(n, kind, v) for n, kind, v in found if kind and kind != "tensor" and not is_ours(v)]
+    found = list(reachable(variables(), enters))
+    known = {id(value) for _, value in found}
+    found += [(name, value) for name, value in _held_by_modules(found) if id(value) not in known]
+    kinds = ((name, kind_of(value), value) for name, value in found)
+    return [(n, kind, v) for n, kind, v in kinds if kind and kind != "tensor" and not is_ours(v)]
+
+
+def _held_by_modules(found: list[Named]) -> Iterator[Named]:
+    """The optimizers and schedulers in attributes of the script's own modules, which `state_dict`
+    leaves out. A library's module, such as DeepSpeed's engine, saves those in its own way.
+    """
+    members = (
+        (f"{name}.{key}", member)
+        for name, value in found
+        if kind_of(value) == "module" and "-packages/" not in _file_of(type(value))
+        for key, member in attributes(value).items()
+    )
+    held = reachable(members, lambda value: type(value) in (*_tree.DICTS, *_tree.SEQUENCES))
+    return (one for one in held if kind_of(one[1]) in ("optimizer", "scheduler"))
+
+
+def _file_of(kind: type) -> str:
+    return getattr(sys.modules.get(kind.__module__), "__file__", None) or ""
