@@ -175,6 +175,16 @@ def test_optimizer_that_steps_after_the_first_save_is_missed_then(run: Path, cap
     assert "step 4 lacks the optimizer `optimizer` (Adam), so" in warning
 
 
+def test_scheduler_that_steps_after_the_first_save_is_missed_then(run, caplog):
+    schedule = torch.optim.lr_scheduler.StepLR(torch.optim.SGD([torch.ones(1)]), 1)
+    with tierkeep.Checkpointer(run) as ckpt:
+        for step in ckpt.loop({"w": torch.ones(1)}, 4):
+            if step == 3:
+                schedule.step()
+    [warning] = warnings(caplog)
+    assert "step 4 lacks the scheduler `schedule`" in warning
+
+
 def test_second_run_for_the_best_weights_has_no_warning(run: Path, caplog: Log) -> None:
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.Adam(model.parameters())

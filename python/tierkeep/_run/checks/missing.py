@@ -60,7 +60,7 @@ class MissingState(Check):
         super().__init__(facts)
         self._is_due = facts.policy.check_state
         self._first_step = 0
-        #: Set if an optimizer had not stepped at the last check: the step of the next one.
+        #: Set if an optimizer or a scheduler had not stepped: the step of the next check.
         self._again_at: int | None = None
         #: The positions of generators, optimizers and loaders before training, by `_identity`.
         self._globals: dict[str, tuple[Any, Any]] = {}
@@ -118,15 +118,15 @@ class MissingState(Check):
         found = _variables.training_objects()
         missing, is_first = {}, self._again_at is None
         for name, kind, value in found:
-            key, is_optimizer = _key(name), kind == "optimizer"
-            if not (is_first or is_optimizer) or any(one.has(key, kind, value) for one in states):
+            key, may_step_later = _key(name), kind in ("optimizer", "scheduler")
+            if not (is_first or may_step_later) or any(one.has(key, kind, value) for one in states):
                 continue
             if self._is_used(name, kind, value, own):
                 entry = f'"{key}": {name}' if framework is None else name
                 missing[f"the {kind} `{name}` ({type(value).__name__})"] = entry
                 own.add(value)  # Its parts need no entry of their own.
-            elif is_optimizer and not _is_plain_sgd(value):
-                # Gradients are being accumulated, or a gradient scaler has skipped the first steps.
+            elif may_step_later and not _is_plain_sgd(value):
+                # Gradients may accumulate, a scaler skip steps, or a scheduler step once an epoch.
                 self._is_due, self._again_at = True, 2 * step - self._first_step
         if framework is not None:  # It saves all trained parameters, and the global generators.
             return missing
