@@ -21,6 +21,7 @@ use super::Context;
 use crate::{
     cli::Gc,
     exit::{DAMAGE, FENCED, Failure, OK, print_line},
+    service::job::end_unused_agent,
     text,
 };
 
@@ -94,7 +95,8 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
     let superseded = collected == Collected::Superseded;
     let ram_root = context.ram_dir.map_or_else(default_ram_root, Into::into);
     let how = Freeing::OnRequest { dry_run: args.dry_run };
-    let ram_bytes = free_memory(&ram_root, context.dest, context.options, how)?;
+    let end_agent: fn(&std::path::Path) = if args.dry_run { |_| () } else { end_unused_agent };
+    let ram_bytes = free_memory((&ram_root, context.dest), context.options, how, &end_agent)?;
     if context.json {
         text::json(context.out, &data(&plan, args.dry_run, superseded, ram_bytes))?;
     } else if !superseded {

@@ -17,20 +17,17 @@ use tierkeep::{
     Config, Freeing,
     config::job::agent_lock_in,
     util::{
-        clock::{Clock, Deadline, SystemClock},
+        clock::{Clock, SystemClock},
         lock::is_held,
     },
 };
 
 use super::messages::{At, Result, failure, info, warn};
-use crate::service::job::{CLOSED, ENDING, STORE, UNSTORED};
+use crate::service::job::{STORE, UNSTORED, end_agent};
 
 const PAUSE: Duration = Duration::from_millis(50);
 /// A shorter wait is not worth a line.
 const QUIET: Duration = Duration::from_secs(2);
-/// How long this process waits for the commands on other nodes to end, and then for its agent.
-const OTHERS_WITHIN: Duration = Duration::from_secs(5);
-const AGENT_WITHIN: Duration = Duration::from_secs(30);
 
 /// Who has a rank's steps.
 #[derive(Deserialize, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,24 +83,14 @@ impl LastCopies {
 
 fn free(config: &Config) {
     let options = config.bucket.as_ref().map(|it| it.options.clone()).unwrap_or_default();
-    let freed =
-        tierkeep::free_memory(&config.ram_root, &config.destination, &options, Freeing::AfterJob);
+    let freed = tierkeep::free_memory(
+        (&config.ram_root, &config.destination),
+        &options,
+        Freeing::AfterJob,
+        &|_| (),
+    );
     if let Err(e) = freed {
         warn(format_args!("could not free the job's memory, so run `tierkeep gc`: {}", e.chain()));
-    }
-}
-
-/// Tells the agent that no restart will come. It frees its memory and ends, together with the others.
-fn end_agent(dir: &Path) {
-    let is_alive = || is_held(&agent_lock_in(dir)).unwrap_or(false);
-    if is_alive() && fs::File::create(dir.join(CLOSED)).is_ok() {
-        let [others, agent] =
-            [OTHERS_WITHIN, AGENT_WITHIN].map(|it| Deadline::after(&SystemClock, it));
-        let mut is_ending = false;
-        while is_alive() && (if is_ending { agent } else { others }).left(&SystemClock).is_some() {
-            is_ending |= dir.join(ENDING).exists();
-            SystemClock.pause(PAUSE);
-        }
     }
 }
 

@@ -7,7 +7,7 @@
 //! | `agent.toml` | the settings |
 //! | `job.json` | the run, and the nodes of the job's last start |
 //! | `lease` | locked by a trainer that uses the agent or is about to |
-//! | `closed` | that trainer has closed, or `tierkeep run` ends, and no restart is expected |
+//! | `closed` | no restart is expected: that trainer has closed cleanly, `tierkeep run` ends, or `gc` runs |
 //! | `ending` | no node expects a restart any more |
 //! | `store` | somebody waits until the newest step is in all its tiers. The agent deletes it then |
 //! | `unstored` | the step that had not arrived when the agent gave that up |
@@ -34,8 +34,9 @@ use std::{
 use tierkeep::{
     Error,
     agent::server::AgentServer,
+    config::job::agent_lock_in,
     util::{
-        clock::{Clock, SystemClock},
+        clock::{Clock, Deadline, SystemClock},
         files::write_note,
         lock::{Ownership, is_held},
     },
@@ -47,13 +48,16 @@ use super::settings::Settings;
 use crate::{cluster::Cluster, exit::Failure};
 
 const ROUND: Duration = Duration::from_millis(100);
+/// How long [`end_agent`] waits for the trainers on other nodes to end, and then for the agent.
+const OTHERS_WITHIN: Duration = Duration::from_secs(5);
+const AGENT_WITHIN: Duration = Duration::from_secs(30);
 
 /// The label by which the other agents know this one's [`Phase`].
 const PHASE: &str = "job";
 
 /// See the module's documentation.
-pub(crate) const CLOSED: &str = "closed";
-pub(crate) const ENDING: &str = "ending";
+const CLOSED: &str = "closed";
+const ENDING: &str = "ending";
 pub(crate) const STORE: &str = "store";
 pub(crate) const UNSTORED: &str = "unstored";
 pub(crate) const RACK: &str = "rack";
@@ -86,6 +90,28 @@ pub fn certificate() -> tierkeep::Result<(String, String)> {
     let made = rcgen::generate_simple_self_signed(["tierkeep".to_owned()]);
     let made = made.map_err(|e| Error::Bug(format!("could not make a certificate: {e}")))?;
     Ok((made.cert.pem(), made.signing_key.serialize_pem()))
+}
+
+/// Lets the agent in `dir` know that no restart will come. The agent then frees its
+/// memory and ends, together with the others.
+pub(crate) fn end_agent(dir: &Path) {
+    let is_alive = || is_held(&agent_lock_in(dir)).unwrap_or(false);
+    if is_alive() && File::create(dir.join(CLOSED)).is_ok() {
+        let [others, agent] =
+            [OTHERS_WITHIN, AGENT_WITHIN].map(|it| Deadline::after(&SystemClock, it));
+        let mut is_ending = false;
+        while is_alive() && (if is_ending { agent } else { others }).left(&SystemClock).is_some() {
+            is_ending |= dir.join(ENDING).exists();
+            SystemClock.pause(ROUND / 2);
+        }
+    }
+}
+
+/// The same, unless a trainer uses the agent.
+pub(crate) fn end_unused_agent(dir: &Path) {
+    if !is_held(&dir.join("lease")).unwrap_or(true) {
+        end_agent(dir);
+    }
 }
 
 fn phases_of_others(cluster: &Cluster) -> Vec<Option<Phase>> {

@@ -41,6 +41,15 @@ def save(step, level):
     ckpt.save(step, state).wait(level, 60)
 
 
+def fail():
+    """The exception that leaves a `with` block in which training has failed."""
+    try:
+        with ckpt:
+            raise ValueError("a bad batch")
+    except Exception as error:
+        return repr(error)
+
+
 if "NO_GROUP" not in os.environ:
     dist.init_process_group("gloo")
 for line in sys.stdin:

@@ -51,6 +51,7 @@ use crate::{
             address::{Options, is_same_run},
             identity::store_of,
         },
+        quota::bytes_below,
     },
     util::{
         clock::Clock,
@@ -111,11 +112,16 @@ pub(super) fn reclaim(config: &Config) -> Vec<String> {
 }
 
 /// Frees the memory that the run with this folder or URL does not need any more, unless it is alive. Returns
-/// the bytes.
+/// the bytes. `end_agent` first gets the directory of an agent that may be waiting for a restart of the job.
 ///
 /// # Errors
 /// RAM, disk or bucket did not answer.
-pub fn free_memory(ram_root: &Path, run: &Path, options: &Options, how: Freeing) -> Result<u64> {
+pub fn free_memory(
+    (ram_root, run): (&Path, &Path),
+    options: &Options,
+    how: Freeing,
+    end_agent: &dyn Fn(&Path),
+) -> Result<u64> {
     let run = config::absolute(run)?;
     let dir = config::ram_dir(ram_root, &run);
     let is_url = run.to_str().is_some_and(object::address::is_url);
@@ -123,7 +129,13 @@ pub fn free_memory(ram_root: &Path, run: &Path, options: &Options, how: Freeing)
         is_url && it.bucket(options).is_some_and(|url| is_same_run(&url, &run.to_string_lossy()))
     };
     let found = DeadRun::below(ram_root).filter(|it| it.dir == dir || has_url(it));
-    found.map(|it| Ok(it.free(options, how)?.0)).sum()
+    let free = |it: DeadRun| {
+        let held = || bytes_below(&it.dir).unwrap_or(0);
+        let before = held();
+        end_agent(&agent_dir(&it.dir));
+        Ok(before.saturating_sub(held()) + it.free(options, how)?.0)
+    };
+    found.map(free).sum()
 }
 
 /// A run in the RAM tier. It counts as dead only while [`lock`](Self::lock) has its locks.
