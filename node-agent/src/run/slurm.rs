@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! - Only the first task of a step requeues. It does so after the newest step is stored, or just before the
-//!   job's time is up.
+//! - Only the first task of a step requeues. It does so after the newest checkpoint is stored and the job's
+//!   other steps have stopped too, or just before the job's time is up.
 //! - Slurm itself checks that the job is still running, so a cancelled job stays cancelled, and no job is
 //!   requeued twice.
 //! - If [`WARNING`] is ignored at the start, the batch script deals with it, and nothing happens here.
@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use tierkeep::util::clock::{Clock, SystemClock};
+use tierkeep::util::clock::{Clock, Deadline, SystemClock};
 
 use super::{
     child,
@@ -28,19 +28,25 @@ pub(super) const WARNING: c_int = libc::SIGUSR1;
 const MARGIN: Duration = Duration::from_secs(30);
 /// How long the other tasks wait for the first one, at most.
 const FIRST_TASK_WITHIN: Duration = Duration::from_secs(300);
+/// How long the job's other steps may hold up a requeue, however much time the job has left.
+const OTHER_STEPS_WITHIN: Duration = Duration::from_secs(1800);
 const LOOK: Duration = Duration::from_secs(1);
+/// The time limit by which a step shows the others that it has stopped and waits for them. The steps may share
+/// no folder, and Slurm lets a user set nothing else on a running step.
+const STOPPED: &str = "363-23:59:00";
 
 /// The job of which this process is a task.
 #[derive(Clone)]
 pub(super) struct SlurmJob {
     id: String,
+    step: u32,
     is_first_task: bool,
 }
 
 /// A batch job that is running, and that Slurm allows to be requeued.
 struct Running {
     is_preempted: bool,
-    /// `None` if it has no time limit.
+    /// Until its time limit, or until the end of its grace time after a preemption.
     time_left: Option<Duration>,
 }
 
@@ -48,7 +54,7 @@ impl SlurmJob {
     /// Call this before `child::handle_signals`.
     pub(super) fn watch() -> Option<Self> {
         // A batch script has Slurm's other variables too.
-        variable(&["SLURM_STEP_ID"])?.parse::<u32>().ok()?;
+        let step = variable(&["SLURM_STEP_ID"])?.parse::<u32>().ok()?;
         if child::is_ignored(WARNING) {
             return None;
         }
@@ -58,7 +64,8 @@ impl SlurmJob {
         let id = of_array.or_else(|| variable(&["SLURM_JOB_ID"]))?;
         // A launcher between Slurm and this process passes the task's number on to all its workers.
         let is_first = |name| variable(&[name]).is_none_or(|number| number == "0");
-        let job = Self { id, is_first_task: is_first("SLURM_PROCID") && is_first("LOCAL_RANK") };
+        let job =
+            Self { id, step, is_first_task: is_first("SLURM_PROCID") && is_first("LOCAL_RANK") };
         child::expect_warning(WARNING);
         if job.is_first_task {
             let job = job.clone();
@@ -88,11 +95,14 @@ impl SlurmJob {
         }
         match self.state() {
             Ok(Some(job)) if child::was_warned() || job.is_preempted => {
+                let others = Deadline::after(&SystemClock, OTHER_STEPS_WITHIN);
                 if self.is_first_task {
-                    self.requeue();
-                } else {
-                    // With `--kill-on-bad-exit`, this task's exit would end the first one too early.
-                    child::end_at_next_stop();
+                    return self.requeue_after_other_steps(&others);
+                }
+                // With `--kill-on-bad-exit`, this task's exit would end the first one too early.
+                child::end_at_next_stop();
+                SystemClock.pause(FIRST_TASK_WITHIN);
+                while others.left(&SystemClock).is_some() && !self.busy_steps().is_empty() {
                     SystemClock.pause(FIRST_TASK_WITHIN);
                 }
             }
@@ -101,10 +111,46 @@ impl SlurmJob {
         }
     }
 
+    fn requeue_after_other_steps(&self, deadline: &Deadline) {
+        let busy = self.busy_steps();
+        if !busy.is_empty() {
+            info(format_args!("the requeue waits for the job's other steps: {}", busy.join(", ")));
+            // The id of an array's task is not accepted here.
+            let job = variable(&["SLURM_JOB_ID"]).unwrap_or_default();
+            let step = format!("StepId={job}.{}", self.step);
+            // After a failure, the steps wait for each other until the job's time is up.
+            let _ = output("scontrol", &["update", &step, &format!("TimeLimit={STOPPED}")]);
+            while deadline.left(&SystemClock).is_some() && !self.busy_steps().is_empty() {
+                match self.state() {
+                    Ok(None) => return,
+                    Ok(Some(Running { time_left: Some(left), .. })) if left <= MARGIN => break,
+                    _ => SystemClock.pause(2 * LOOK),
+                }
+            }
+        }
+        self.requeue();
+    }
+
+    /// The other steps of the job that may still be saving.
+    fn busy_steps(&self) -> Vec<String> {
+        let words = ["--noheader", "--steps", "--jobs", &self.id, "--format=%i %l"];
+        let is_busy = |(id, limit): &(&str, &str)| {
+            // The batch script is a step without a number.
+            let step = id.rsplit('.').next().and_then(|step| step.parse::<u32>().ok());
+            step.is_some_and(|step| step != self.step) && limit.trim() != STOPPED
+        };
+        let steps = output("squeue", &words).unwrap_or_default();
+        let steps = steps.lines().filter_map(|line| line.trim().split_once(' '));
+        steps.filter(is_busy).map(|(id, _)| id.into()).collect()
+    }
+
     fn requeue(&self) {
         info(format_args!("requeueing the Slurm job {}", self.id));
         // With `Incomplete`, Slurm refuses a job that has ended or was cancelled meanwhile.
-        if let Err(e) = output("scontrol", &["requeue", "Incomplete", &self.id]) {
+        if let Err(e) = output("scontrol", &["requeue", "Incomplete", &self.id])
+            // Another step may have been faster.
+            && !matches!(self.state(), Ok(None))
+        {
             self.warn(&e.why());
         }
     }
@@ -117,30 +163,22 @@ impl SlurmJob {
     }
 
     fn state(&self) -> Result<Option<Running>> {
-        let fields = "--Format=State:40,BatchFlag,Requeue,TimeLeft:40,PreemptTime:80";
-        Ok(Running::parse(&output("squeue", &["--noheader", "--jobs", &self.id, fields])?))
+        let fields = "--Format=State:40,BatchFlag,Requeue,EndTime:40,PreemptTime:40";
+        let line = output("squeue", &["--noheader", "--jobs", &self.id, fields])?;
+        Ok(Running::parse(&line, Duration::from_millis(SystemClock.unix_ms())))
     }
 }
 
 impl Running {
-    fn parse(line: &str) -> Option<Self> {
+    fn parse(line: &str, now: Duration) -> Option<Self> {
         let words = Vec::from_iter(line.split_whitespace());
-        let ["RUNNING", is_batch, "1", time_left, preempted_at @ ..] = &words[..] else {
+        let ["RUNNING", is_batch, "1", end, preempted_at @ ..] = &words[..] else {
             return None;
         };
         let is_preempted = preempted_at.concat().contains(|c: char| c.is_ascii_digit());
-        (*is_batch != "0").then(|| Self { is_preempted, time_left: parse_time(time_left) })
+        let time_left = end.parse().ok().map(|end| Duration::from_secs(end).saturating_sub(now));
+        (*is_batch != "0").then_some(Self { is_preempted, time_left })
     }
-}
-
-/// `[[DAYS-]HOURS:]MINUTES:SECONDS`. Slurm prints `INVALID` after the limit.
-fn parse_time(text: &str) -> Option<Duration> {
-    if text == "INVALID" {
-        return Some(Duration::ZERO);
-    }
-    let parts = text.rsplit([':', '-']).zip([1, 60, 3600, 86_400]);
-    let seconds = parts.map(|(number, unit)| Some(number.parse::<u64>().ok()? * unit));
-    seconds.sum::<Option<_>>().map(Duration::from_secs)
 }
 
 fn output(program: &str, words: &[&str]) -> Result<String> {
@@ -151,7 +189,7 @@ fn output(program: &str, words: &[&str]) -> Result<String> {
     {
         command.env_remove(name);
     }
-    let done = command.args(words).stdin(Stdio::null()).output();
+    let done = command.env("SLURM_TIME_FORMAT", "%s").args(words).stdin(Stdio::null()).output();
     let done = done.map_err(|e| failure(format!("could not start {program}: {e}")))?;
     if !done.status.success() {
         let reason = String::from_utf8_lossy(&done.stderr);
@@ -167,12 +205,13 @@ mod tests {
     #[test]
     fn only_a_running_batch_job_that_allows_it_is_requeued() {
         let parse = |line| {
-            Running::parse(line).map(|it| (it.is_preempted, it.time_left.map(|it| it.as_secs())))
+            Running::parse(line, Duration::from_secs(1000))
+                .map(|it| (it.is_preempted, it.time_left.map(|it| it.as_secs())))
         };
-        assert_eq!(parse("RUNNING 1 1 4:05 N/A\n"), Some((false, Some(245))));
-        assert_eq!(parse("RUNNING 2 1 1-02:00:01 5 Jan 15:00"), Some((true, Some(93_601))));
-        assert_eq!(parse("RUNNING 1 1 UNLIMITED None"), Some((false, None)));
-        for line in ["", "COMPLETING 1 1 4:05 N/A", "RUNNING 0 1 4:05 N/A", "RUNNING 1 0 4:05 N/A"]
+        assert_eq!(parse("RUNNING 1 1 1245 N/A\n"), Some((false, Some(245))));
+        assert_eq!(parse("RUNNING 2 1 990 900"), Some((true, Some(0))));
+        assert_eq!(parse("RUNNING 1 1 NONE None"), Some((false, None)));
+        for line in ["", "COMPLETING 1 1 1245 N/A", "RUNNING 0 1 1245 N/A", "RUNNING 1 0 1245 N/A"]
         {
             assert_eq!(parse(line), None, "{line}");
         }

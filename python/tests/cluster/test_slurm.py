@@ -177,6 +177,31 @@ def test_job_saves_under_slurms_defaults_and_is_requeued_unless_it_was_cancelled
     assert re.findall(r"stopped after (\d+)", job.output()) == [str(stored)] * 2
 
 
+PARALLEL_STEPS = """\
+#!/bin/bash
+#SBATCH --nodes=2 --exclusive --requeue --open-mode=append
+srun --nodes=1 --ntasks=1 tierkeep run /scratch/gpt -- python train.py &
+CLOSE_SECONDS=8 srun --nodes=1 --ntasks=1 tierkeep run /scratch/gpt-slow -- python train.py-slow &
+wait
+"""
+
+
+@pytest.mark.parametrize("event", ["warning", "preemption"])
+def test_requeue_waits_for_the_other_steps_of_the_job(
+    slurm: Slurm, tmp_path: Path, event: str
+) -> None:
+    job = slurm.submit(script(tmp_path, PARALLEL_STEPS, tmp_path / "run"), "--partition=low")
+    slurm.until(lambda: job.output().count("rank 0 at 100\n") == 2, "both steps are training")
+    if event == "warning":
+        slurm.ask("scancel", "--signal=USR1", job.number)
+    else:
+        preempt(slurm)
+    assert job.wait_for_end() == "PENDING", job.output()
+    assert job.output().split("requeueing")[0].count("has closed") == 2, job.output()
+    assert restarts(job) == 1
+    assert "could not" not in job.output()
+
+
 def test_job_that_ends_by_itself_keeps_its_exit_code(slurm: Slurm, tmp_path: Path) -> None:
     finishes = "from tierkeep._job import launcher; launcher.begin(); launcher.finish()"
     for code in (0, 3):
