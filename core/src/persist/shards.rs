@@ -104,6 +104,8 @@ impl ShardState {
 pub(super) struct RamShards {
     context: Arc<PersistContext>,
     state: Mutex<ShardState>,
+    /// The newest step that a slot held at the beginning.
+    newest_found: Option<u64>,
     absent: absent::Absent,
     /// This node's RAM has had the shards of all saving ranks for some step.
     has_seen_all: AtomicBool,
@@ -112,6 +114,7 @@ pub(super) struct RamShards {
 impl RamShards {
     /// `found`: the shards that slots held at the beginning.
     pub(super) fn new(context: Arc<PersistContext>, found: Vec<Shard>) -> Self {
+        let newest_found = found.iter().map(|shard| shard.key.step.0).max();
         let state = ShardState {
             newest: context.record.parent.map(|parent| parent.key()),
             shards: found.into_iter().map(|shard| (shard.key.step.0, shard)).collect(),
@@ -119,7 +122,7 @@ impl RamShards {
             ..ShardState::default()
         };
         let (absent, has_seen_all) = Default::default();
-        Self { context, state: Mutex::new(state), absent, has_seen_all }
+        Self { context, state: Mutex::new(state), newest_found, absent, has_seen_all }
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, ShardState> {
@@ -221,21 +224,19 @@ impl RamShards {
     /// Tells the waiters of a shard whose slot was reused which levels it will not reach any more.
     pub(super) fn report_removed(&self, shard: &Shard, newer: u64) {
         if !shard.complete {
-            let why = match self.completeness(&shard.key) {
-                Ok(Completeness::Complete) => None,
-                Ok(Completeness::GivenUp(why)) => Some(why),
+            let set = |outcome| _ = self.context.outcomes().set(&shard.save, Level::Ram, outcome);
+            let fail = |why| self.fail_save(shard, format!("{why}, and step {newer} is complete"));
+            match self.completeness(&shard.key) {
+                Ok(Completeness::Complete) => set(Outcome::Reached),
+                Ok(Completeness::GivenUp(why)) => fail(why),
+                // A slot can outlive the record of its step, which the previous agent has reported.
+                Ok(Completeness::Missing(_)) if Some(shard.key.step.0) <= self.newest_found => {
+                    set(Outcome::Forgotten)
+                }
                 Ok(Completeness::Missing(missing)) => {
-                    Some(format!("{} did not save the step", self.name_ranks(&missing)))
+                    fail(format!("{} did not save the step", self.name_ranks(&missing)))
                 }
-                Err(e) => Some(format!("the other ranks' reports are unknown ({})", e.chain())),
-            };
-            match why {
-                None => {
-                    self.context.outcomes().set(&shard.save, Level::Ram, Outcome::Reached);
-                }
-                Some(why) => {
-                    self.fail_save(shard, format!("{why}, and step {newer} is complete"));
-                }
+                Err(e) => fail(format!("the other ranks' reports are unknown ({})", e.chain())),
             }
         }
         if !self.lock().watched.contains_key(&shard.key.step.0) {
