@@ -2,17 +2,20 @@
 //! `TIERKEEP_FLIPS` says how many offsets of each file (default 40, and every byte of small files'
 //! first and last 64).
 
-use std::path::Path;
+use std::{path::Path, sync::Arc};
 
 use crate::common::{self, Model, Places, close, files, flip, train};
 use tierkeep::{
-    Error,
+    Error, ErrorKind,
     catalog::resume_point::ResumeRequest,
     ids::Rank,
     restore::{
         reader::Reader,
         verify::{Severity, verify_records},
     },
+    testing::faulty::{Fault, Faulty},
+    tier::{Payload, disk::DiskTier},
+    util::buffer::AlignedBuf,
 };
 
 const TENSORS: [usize; 3] = [(4 << 20) + 24, 700, 13];
@@ -109,4 +112,19 @@ fn flipped_bit_in_the_only_checkpoint_is_never_restored() {
     assert_eq!(tried.len(), 3, "payload, manifest and seal: {tried:?}");
     assert_eq!(load(&places).unwrap(), Some(5));
     assert_eq!(verify(&places), Vec::<String>::new());
+}
+
+#[test]
+fn reset_connection_during_a_copy_is_not_reported_as_damage() {
+    let places = Places::new();
+    let ckpt = places.open();
+    common::resume(&ckpt, &common::SMALL).unwrap();
+    train(&ckpt, &common::SMALL, [1]);
+    close(&ckpt);
+    let disk = Arc::new(DiskTier::reader(&places.destination()));
+    let key = Reader::of(vec![disk.clone()]).choose(&ResumeRequest::default()).unwrap().0;
+    let reader = Reader::of(vec![Arc::new(Faulty::new(disk, Fault::Resets))]);
+    let shard = reader.shard(&key, Rank(0)).unwrap();
+    let error = shard.payload().block(0, 8, &mut AlignedBuf::new(1)).map(drop).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());
 }

@@ -366,7 +366,8 @@ impl ShardReader {
             shard.good_chunk(opened, usize::MAX, chunk, buffer).map(<[u8]>::len)
         };
         if let Some(Some(further)) = opened.further.get() {
-            return read(&further.0, &further.1).or_else(|_| read(self, opened));
+            let first = read(&further.0, &further.1);
+            return first.or_else(|e| read(self, opened).map_err(|own| undecided(e, own)));
         }
         let find = || {
             let mut further = self.clone();
@@ -384,7 +385,7 @@ impl ShardReader {
             (!further.copies.is_empty()).then(|| Box::new((further, Opened::default())))
         };
         read(self, opened).or_else(|e| match opened.further.get_or_init(find) {
-            Some(further) => read(&further.0, &further.1).or(Err(e)),
+            Some(further) => read(&further.0, &further.1).map_err(|far| undecided(far, e)),
             None => Err(e),
         })
     }
@@ -413,10 +414,10 @@ impl ShardReader {
                     len = Some(bytes.len());
                     break;
                 }
-                // For a reader of other nodes, one that does not answer is no damage.
-                Err(e) if self.more_copies.is_some() && e.kind() == ErrorKind::Unavailable => {
-                    trouble = Some(e)
-                }
+                // A copy that does not answer is not damaged, unless its medium has lost the bytes.
+                Err(Error::Io { source, .. })
+                    if source.raw_os_error() == Some(libc::EIO) && self.more_copies.is_none() => {}
+                Err(e) if e.kind() == ErrorKind::Unavailable => trouble = Some(e),
                 _ => {}
             }
         }
@@ -554,6 +555,11 @@ pub(crate) fn read_chunk<'a>(
     }
     source.read_at(offset, &mut buffer[..padded(len)])?;
     Ok(&buffer[..len])
+}
+
+/// A chunk counts as lost only if the `further` copies have answered too.
+fn undecided(further: Error, own: Error) -> Error {
+    if further.kind() == ErrorKind::Unavailable { further } else { own }
 }
 
 pub(crate) fn run_on(threads: usize, work: &(impl Fn() + Sync)) {

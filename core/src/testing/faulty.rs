@@ -32,6 +32,8 @@ pub enum Fault {
     Stalls(Duration, SharedClock),
     /// Every read returns its bytes with one bit flipped.
     Lies,
+    /// Payloads can be opened, but every read of one finds its connection reset.
+    Resets,
 }
 
 /// A tier with one fault.
@@ -65,7 +67,7 @@ impl Faulty {
             Fault::DiesAt(n) | Fault::LosesAnswerOf(n) | Fault::FullFrom(n) => {
                 self.operations() > n
             }
-            Fault::Stalls(..) | Fault::Lies => true,
+            Fault::Stalls(..) | Fault::Lies | Fault::Resets => true,
         }
     }
 
@@ -178,6 +180,8 @@ impl Tier for Faulty {
         let source = self.around(|| self.inner.open(name))?;
         Ok(if matches!(self.fault, Fault::Lies) {
             Box::new(CorruptingSource(source))
+        } else if matches!(self.fault, Fault::Resets) && name.ends_with(".safetensors") {
+            Box::new(ResetSource(source.len()))
         } else {
             source
         })
@@ -208,5 +212,17 @@ impl Tier for Faulty {
     }
     fn sweep(&self, stays: &dyn Fn(&str) -> bool) -> Result<usize> {
         self.around(|| self.inner.sweep(stays))
+    }
+}
+
+struct ResetSource(u64);
+
+impl Source for ResetSource {
+    fn len(&self) -> u64 {
+        self.0
+    }
+    fn read_at(&self, _: u64, _: &mut [u8]) -> Result<()> {
+        let source = std::io::ErrorKind::ConnectionReset.into();
+        Err(Error::Io { what: "read a payload".into(), source })
     }
 }
