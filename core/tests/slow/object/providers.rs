@@ -1,13 +1,7 @@
 //! A training whose only store is one that people have: a proxy refuses what their documents say that they
 //! refuse. The training saves, loses its machine, and resumes.
 
-use std::{
-    collections::HashMap,
-    sync::{
-        Mutex,
-        atomic::{AtomicUsize, Ordering},
-    },
-};
+use std::{collections::HashMap, sync::Mutex};
 
 use tierkeep::{persist::save::Level, tier::Tier};
 
@@ -114,19 +108,17 @@ fn job_saves_and_resumes_with_minimal_bucket_permissions() {
 
 #[test]
 fn job_saves_and_resumes_on_s3_with_transient_errors() {
-    let count = AtomicUsize::new(0);
-    let tries = Mutex::new(HashMap::<String, usize>::new());
+    // Each request counts by itself. With one count for all, a request whose retries fall in step with the
+    // periodic ones is refused again and again.
+    let tries = Mutex::new(HashMap::<_, usize>::new());
     character("Amazon", move |request| {
-        let number = count.fetch_add(1, Ordering::Relaxed);
         let mut tries = tries.lock().unwrap();
-        let tries = tries.entry(request.target.clone()).or_default();
+        let tries = tries.entry((request.method.clone(), request.target.clone())).or_default();
         *tries += 1;
-        match number % 4 {
-            // The errors are transient. By chance, one request could get them until the test's wait is over.
-            _ if tries.is_multiple_of(5) => Behavior::Passes,
-            0 if request.is_conditional() => Behavior::Refused(409, "ConditionalRequestConflict"),
-            0 if request.is_part() => Behavior::Refused(400, "RequestTimeout"),
+        match *tries {
             1 => Behavior::Refused(503, "SlowDown"),
+            2 if request.is_conditional() => Behavior::Refused(409, "ConditionalRequestConflict"),
+            2 if request.is_part() => Behavior::Refused(400, "RequestTimeout"),
             _ => Behavior::Passes,
         }
     });
