@@ -426,3 +426,14 @@ fn late_rank_resumes_a_finished_job_after_rank_0_has_exited() {
         assert_eq!(resume(&open(1), &SMALL).unwrap(), 1);
     });
 }
+
+#[test]
+fn leader_that_is_slow_to_choose_a_step_is_not_reported_as_missing() {
+    let Some(_time) = simulated_time() else { return };
+    let places = Places::new();
+    let [_leader, follower] =
+        [0, 1].map(|rank| Checkpointer::open(places.config_of(rank, 2)).unwrap());
+    resume(&follower, &SMALL).unwrap_err();
+    let logged = events(&follower).join("\n");
+    assert!(logged.contains("waits for rank 0, which has not chosen a step yet"), "{logged}");
+}

@@ -297,11 +297,11 @@ fn report_absent_leader(storage: &RankStorage) {
             "the restore waits for rank {leader}, which waits for other nodes or for its shard: see its log"
         )
     } else {
-        let or_asking = if storage.is_spread() { " or still asking other nodes" } else { "" };
-        format!(
-            "the restore waits for rank {leader}, not started yet in {path}{or_asking}{}",
-            absence_note(storage)
-        )
+        // Only a folder that both ranks use can show that the leader is missing.
+        let is_absent = !storage.is_spread()
+            && !is_held(&rank_lock(&config.home(), Rank(leader))).unwrap_or(true);
+        let state = if is_absent { "not started yet" } else { "which has not chosen a step yet" };
+        format!("the restore waits for rank {leader}, {state} in {path}{}", absence_note(storage))
     };
     storage.event_log.warn("waiting", None, text);
 }
