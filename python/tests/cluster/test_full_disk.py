@@ -43,3 +43,15 @@ def test_job_on_one_node_resumes_from_ram_while_its_disk_is_full(lab: Lab, ranks
     assert not agents(node)
     assert node.run("find", "/dev/shm", "-name", "*.safetensors") == ""
     started(4).close()
+
+
+@pytest.mark.parametrize("agent", [None, pytest.param("job", marks=pytest.mark.long)])
+def test_full_disk_hides_no_exception(lab: Lab, agent: str | None) -> None:
+    node, disk = lab.nodes[0], f"{lab.here}/disk"
+    node.run("mount", "-t", "tmpfs", "-o", "size=1m", "small", disk)
+    job = Job([node], **{"TIERKEEP_AGENT": agent} if agent else {})
+    assert job.restore(f"{disk}/gpt") == 0
+    node.run("sh", "-c", f"cat /dev/zero > {disk}/dataset || true")
+    job.save(1, "ram")
+    assert job.each("fail()") == ["ValueError('a bad batch')"]
+    job.kill()

@@ -365,3 +365,26 @@ def test_slots_in_files_are_skipped_in_an_outage_and_a_pin_logs_its_wait(lab: La
     assert all("training waits" in "".join(lines) for lines in job.each("logged"))
     job.save(3, "disk")
     job.close()
+
+
+@pytest.mark.parametrize(
+    ("nodes", "agent"),
+    [
+        ([0], None),
+        long([0, 0], None),
+        long([0, 1], None),
+        long([0, 1], False),
+    ],
+    ids=str,
+)
+def test_exception_reaches_the_script_while_the_file_server_hangs(
+    lab: Lab, nodes: list[int], agent: bool | None
+) -> None:
+    mount(lab, "attr_timeout=0,entry_timeout=0")
+    job = Job([lab.nodes[node] for node in nodes])
+    assert job.restore(lab.run, agent=agent) == 0
+    job.save(1, "disk")
+    with outage(lab, seconds_max=150):
+        job.each("ckpt.step(2, state).step")
+        assert job.each("fail()") == ["ValueError('a bad batch')"] * len(nodes)
+    job.kill()
