@@ -6,7 +6,7 @@ pub mod retention;
 pub mod bucket;
 pub mod job;
 pub(crate) mod node_disk;
-pub(crate) mod real_path;
+pub mod real_path;
 pub mod redundancy;
 pub mod variables;
 
@@ -18,7 +18,7 @@ use std::{
 
 use bytesize::ByteSize;
 
-pub(crate) use self::real_path::real;
+pub(crate) use self::real_path::{Resolved, real};
 use crate::{
     config::{
         best::{KeepBest, Mode},
@@ -55,6 +55,8 @@ pub struct Config {
     /// (`s3://bucket/root/run`); see [`home`](Self::home). If the directory belongs to another URL than
     /// that of `bucket`, the handle uses one beside it, and its `config` shows which.
     pub destination: PathBuf,
+    /// Where `destination` led when the rank was opened.
+    pub resolved: Resolved,
     /// True if the ranks have agreed on `destination` already (`checkpointer::folder`).
     pub is_folder_chosen: bool,
     /// The names of the job. Only those of the leader count.
@@ -168,6 +170,7 @@ impl Config {
         let slots = if bucket.is_some() { SLOTS_TO_BUCKET } else { 2 };
         let mut config = Self {
             destination,
+            resolved: Resolved::default(),
             is_folder_chosen: false,
             job: JobNames { given: word("TIERKEEP_JOB"), derived: None },
             agent: None,
@@ -364,7 +367,12 @@ impl Config {
     /// bucket has the attempt records, too.
     #[must_use]
     pub fn home(&self) -> PathBuf {
-        home(&self.ram_root, &self.destination)
+        home(&self.ram_root, self.resolved.get(&self.destination).unwrap_or(&self.destination))
+    }
+
+    /// The run's path without links. Asks the disk unless the rank has been opened.
+    pub(crate) fn real(&self) -> PathBuf {
+        self.resolved.get(&self.destination).map_or_else(|| real(&self.destination), Into::into)
     }
 
     /// The directory below which ranks without connected agents record their decisions.
@@ -376,7 +384,7 @@ impl Config {
     /// same name in different places do not share it.
     #[must_use]
     pub fn ram_dir(&self) -> PathBuf {
-        ram_dir(&self.ram_root, &self.destination)
+        ram_dir_of_real(&self.ram_root, &self.real())
     }
 }
 
@@ -400,8 +408,11 @@ pub(crate) fn home(ram_root: &Path, destination: &Path) -> PathBuf {
 /// The run's directory in the RAM tier: `<ram_root>/<run>-<8 hex digits of the destination's hash>`.
 #[must_use]
 pub fn ram_dir(ram_root: &Path, destination: &Path) -> PathBuf {
+    ram_dir_of_real(ram_root, &real(destination))
+}
+
+pub(crate) fn ram_dir_of_real(ram_root: &Path, real: &Path) -> PathBuf {
     use std::os::unix::ffi::OsStrExt;
-    let real = real(destination);
     let hash = crate::format::manifest::sha256(real.as_os_str().as_bytes());
     let run = real.file_name().unwrap_or_default().to_string_lossy();
     ram_root.join(format!("{run}-{}", &hash[..8]))

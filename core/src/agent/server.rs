@@ -87,12 +87,15 @@ pub use self::{
     users::UID,
 };
 pub use crate::persist::bucket::ToBucket;
+use tierkeep_proto::peer;
+
 use crate::{
     cluster::{Network, Peers, RunLocation, shared::ClusterState},
     config::Config,
     error::{Context, Error, Result},
     ids::Id,
     persist::disk_replicas::{DiskReplicaTarget, DiskReplicas},
+    restore::origin::Origin,
     session::{
         CloseMode,
         local::{LocalSession, SessionMode},
@@ -343,7 +346,7 @@ impl AgentServer {
     fn session(&self, config: Config, who: &UserIds, start: Id, nonce: Id) -> Result<LocalSession> {
         self.node.job.iter().try_for_each(|job| job.admit(&config))?;
         let bucket = bucket_access::open(&self.node, &config, who, config.leads())?;
-        let location = who.run_at(&config.destination);
+        let location = who.run_of(&config);
         self.node.ram.touch(&self.node, &location);
         let budget = self.node.budget(&location, true)?;
         let disk_quotas = self.node.disk_quotas(&location);
@@ -356,7 +359,7 @@ impl AgentServer {
         let ground =
             SessionMode::Agent { budget: budget.into(), disk_quotas, start, nonce, peers, bucket };
         // Replicas that this node holds for the rank become the rank's own shards.
-        let place = (crate::config::real(&config.destination), config.rank);
+        let place = (config.real(), config.rank);
         self.prefetcher.wait_for(&place, config.agent_wait());
         self.replicas.release(&config.ram_dir(), crate::ids::Rank(config.rank));
         let setting = config.disk_replicas;
@@ -469,8 +472,7 @@ impl NodeState {
 
     /// The entry of a rank. Creates it if there is none.
     fn rank_entry(&self, config: &Config) -> Arc<RankEntry> {
-        let real = crate::config::real(&config.destination);
-        locked(&self.rank_entries).entry((real, config.rank)).or_default().clone()
+        locked(&self.rank_entries).entry((config.real(), config.rank)).or_default().clone()
     }
 
     fn entry_at(&self, place: &(PathBuf, u32)) -> Option<Arc<RankEntry>> {
@@ -496,17 +498,41 @@ impl NodeState {
 
     /// From now on, this thread accesses files as the run's user. Fails if the agent does not serve the run.
     fn act_as(&self, location: &RunLocation) -> Result<()> {
-        self.job.iter().try_for_each(|job| job.check(&location.destination))?;
+        self.job.iter().try_for_each(|job| job.check(location))?;
         let RunLocation { uid, gid, groups, umask, .. } = location.clone();
         self.users.act_as(&UserIds { uid, gid, groups, umask })
     }
 
+    /// The run that a peer's request is about. Afterwards this thread acts as the run's user, unless the request
+    /// is a query, which may be about no run.
+    fn locate(
+        &self,
+        message: peer::Location,
+        ask: Option<&peer::request::Ask>,
+    ) -> Result<RunLocation> {
+        let real_path = message.real_path.clone();
+        let mut location = RunLocation::of(message)?;
+        if let Some(job) = &self.job {
+            job.confine(&mut location, ask)?;
+        }
+        if matches!(ask, Some(peer::request::Ask::Query(_))) {
+            return Ok(location);
+        }
+        self.act_as(&location)?;
+        if self.job.is_none() {
+            let root = self.users.root_of(location.uid);
+            let confirmed = Origin::confirm(&root, &location.destination, real_path.as_deref());
+            location.resolved = confirmed.unwrap_or_default();
+        }
+        Ok(location)
+    }
+
     fn ram_dir(&self, location: &RunLocation) -> PathBuf {
-        crate::config::ram_dir(&self.users.root_of(location.uid), &location.destination)
+        crate::config::ram_dir_of_real(&self.users.root_of(location.uid), &location.real())
     }
 
     /// The directory of this node with the run's records.
     fn home(&self, location: &RunLocation) -> PathBuf {
-        crate::config::home(&self.users.root_of(location.uid), &location.destination)
+        crate::config::home(&self.users.root_of(location.uid), &location.real())
     }
 }

@@ -45,7 +45,7 @@ use crate::{
     catalog::attempt::{AttemptRecord, Parent},
     catalog::resume::{Request, Target},
     checkpointer::device::DeviceCopier,
-    config::{Config, variables},
+    config::{Config, Resolved, variables},
     error::{Error, Result},
     format::{layout::Layout, manifest::Meta},
     ids::Id,
@@ -191,8 +191,8 @@ impl Checkpointer {
         let Some(socket) = config.agent.clone() else {
             return Self::open_local(config, &|tier| tier);
         };
-        let run = crate::config::real(&config.destination);
-        let hosted = HandleKey::Agent(socket.clone(), run, config.rank);
+        config.resolved = Resolved::now(&config.destination);
+        let hosted = HandleKey::Agent(socket.clone(), config.real(), config.rank);
         hosted.take_over()?;
         Ok(Self::of(Arc::new(AgentSession::open(config, socket)?), hosted))
     }
@@ -257,7 +257,11 @@ impl Checkpointer {
         Self::open_local(config, wrap)
     }
 
-    fn open_local(config: Config, wrap: &dyn Fn(Arc<dyn Tier>) -> Arc<dyn Tier>) -> Result<Self> {
+    fn open_local(
+        mut config: Config,
+        wrap: &dyn Fn(Arc<dyn Tier>) -> Arc<dyn Tier>,
+    ) -> Result<Self> {
+        config.resolved = Resolved::now(&config.destination);
         let by_lock = |lock| HandleKey::Lock(lock).take_over();
         let session = LocalSession::open(config, SessionMode::Trainer, wrap, &by_lock)?;
         if session.storage.config.allows_extra_slots {

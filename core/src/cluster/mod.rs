@@ -61,6 +61,7 @@ pub(crate) use self::transfer::{IncomingShard, some_of};
 use self::{members::Members, shared::ClusterState};
 use crate::{
     cluster::placement::Node,
+    config::Resolved,
     error::{Error, Result},
     format::paths::{AttemptDir, CheckpointKey},
     ids::Step,
@@ -154,9 +155,11 @@ pub trait Network: Send + Sync + std::fmt::Debug {
 }
 
 /// A run as all nodes know it: its destination, and the user who owns it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RunLocation {
     pub(crate) destination: PathBuf,
+    /// Where `destination` leads on this node.
+    pub(crate) resolved: Resolved,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
     pub(crate) groups: Vec<u32>,
@@ -194,7 +197,12 @@ impl RunLocation {
             )));
         }
         let destination = crate::config::absolute(&destination)?;
-        Ok(Self { destination, uid, gid, groups, umask: Umask::default() })
+        Ok(Self { destination, uid, gid, groups, ..Self::default() })
+    }
+
+    /// The run's path on this node without links. Only the first call may ask the disk.
+    pub(crate) fn real(&self) -> PathBuf {
+        self.resolved.of(&self.destination)
     }
 
     pub(crate) fn wire(&self) -> wire::Location {
@@ -204,6 +212,7 @@ impl RunLocation {
             gid: self.gid,
             groups: self.groups.clone(),
             umask: self.umask.wire(),
+            real_path: self.resolved.wire(&self.destination),
         }
     }
 }

@@ -55,8 +55,6 @@ pub(crate) struct ReplicaStore {
     pool: Arc<SlotPool>,
     ram: Arc<dyn Tier>,
     destination: PathBuf,
-    /// Its real path, for callers that must not read a disk.
-    pub(crate) real_dir: PathBuf,
     rank: Rank,
     store: Id,
     /// Locked while the slots are changed. True: the rank runs on this node now, and its
@@ -104,7 +102,6 @@ impl ReplicaStore {
         Ok(Self {
             pool,
             ram,
-            real_dir: crate::config::real(&destination),
             destination,
             rank,
             store,

@@ -26,7 +26,7 @@ use crate::{
         convert,
         decisions::{local::LocalDecisions, remote::DecisionFeed},
     },
-    config::{Config, real},
+    config::Config,
     error::Result,
     format::paths::CheckpointKey,
     util::{notify::locked, recent::Recent},
@@ -119,7 +119,7 @@ impl ClusterState {
         config: &Config,
         record: &AttemptRecord,
     ) -> Arc<LocalDecisions> {
-        let shared = real(&config.home());
+        let shared = config.home();
         let dir = LocalDecisions::dir(&shared, &record.attempt);
         let mut decisions_by_dir = locked(&self.decisions_by_dir);
         if let Some(decisions) = decisions_by_dir.get(&dir).and_then(Weak::upgrade) {
@@ -250,5 +250,5 @@ pub(crate) fn ask_who_leads(peers: &Peers, node: &str) -> Result<()> {
 }
 
 fn run(location: &RunLocation) -> Run {
-    (real(&location.destination), location.uid)
+    (location.real(), location.uid)
 }

@@ -52,7 +52,6 @@ use self::{
 };
 use crate::{
     cluster::{ANSWER_WITHIN, Peers, RunLocation, json, members::Members},
-    config::real,
     error::{Error, Result},
     ids::AttemptRef,
     tier::quota::Quota,
@@ -78,7 +77,7 @@ impl DiskReplicas {
         ram_root: &Path,
         quotas: Arc<[Quota]>,
     ) -> Arc<RunReplicas> {
-        let key = (real(&peers.location.destination), peers.location.uid);
+        let key = (peers.location.real(), peers.location.uid);
         let umask = peers.location.umask.clone();
         let create = || RunReplicas {
             folder: Folder::new(peers.location.clone(), ram_root.into(), quotas, self.list.clone()),
@@ -130,7 +129,7 @@ impl DiskReplicas {
 
     /// Forgets a run, and waits until no thread works on it.
     pub(crate) fn remove(&self, location: &RunLocation) -> Result<()> {
-        let key = (real(&location.destination), location.uid);
+        let key = (location.real(), location.uid);
         let Some(run) = locked(&self.runs).remove(&key) else { return Ok(()) };
         run.is_removed.store(true, Ordering::Release);
         let deadline = Deadline::after(&SystemClock, 3 * ANSWER_WITHIN);

@@ -62,7 +62,7 @@ impl Persister {
         let is_on_disk = || {
             let disk = self.context.disk.clone();
             let key = key.clone();
-            call(&self.context.config.destination, move |_| has_good_copy(&*disk, &key, rank))
+            call(&self.context.config.real(), move |_| has_good_copy(&*disk, &key, rank))
                 .unwrap_or(false)
         };
         if self.in_bucket() == step || (is_sealed && is_on_disk()) {

@@ -16,7 +16,7 @@ use std::{
 };
 
 use crate::{
-    config::{Config, job::AGENT_DIR_PREFIX, ram_dir, real},
+    config::{Config, Resolved, job::AGENT_DIR_PREFIX, ram_dir, ram_dir_of_real, real},
     error::{Context, Error, Result},
     format::paths::parse_step_dir,
     ids::Step,
@@ -45,6 +45,18 @@ impl Origin {
         let parent = (number()?, number()?);
         let destination = OsString::from_vec(parts.next()?.to_vec()).into();
         Some(Self { parent, destination })
+    }
+
+    /// Accepts the field `real_path` of a message if RAM shows that `destination` has led there on this node
+    /// too. This reads no disk.
+    pub(crate) fn confirm(
+        root: &Path,
+        destination: &Path,
+        field: Option<&[u8]>,
+    ) -> Option<Resolved> {
+        let real = Resolved::of_wire(destination, field?);
+        let origin = Self::read(&ram_dir_of_real(root, &real))?;
+        (origin.destination == destination).then(|| Resolved::known(destination, real))
     }
 
     /// True if the run's directory is gone, and the file system that it was on is still mounted. For agents,

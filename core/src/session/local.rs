@@ -47,7 +47,7 @@ use crate::{
         Peers,
         decisions::{Decisions, remote::RemoteDecisions},
     },
-    config::{Config, real_path::Resolved},
+    config::Config,
     error::{Error, Result},
     format::chunk::CHUNK_BYTES,
     ids::{Id, Rank},
@@ -107,8 +107,6 @@ pub(crate) struct LocalSession {
     /// See [`lease_run`]. Released with `start_lock`.
     run_lease: Mutex<Option<Ownership>>,
     bucket_lease: Mutex<Option<BucketLease>>,
-    /// Released with `start_lock` too, because the next job's path may lead to another run.
-    path: Mutex<Option<Arc<Resolved>>>,
     /// The trainer is gone, so a start that is still under way takes no lease.
     has_ended: AtomicBool,
     running: Mutex<Option<Running>>,
@@ -156,7 +154,6 @@ impl LocalSession {
         let rank = Some((Rank(config.rank), event_log.clone()));
         let take_rank = || {
             let home = Home::open(&config, peers.is_some(), disk_quotas.clone())?;
-            let path = Resolved::new(&config.destination);
             let overflow = (mapped || budget.overflow().is_some())
                 .then(|| Overflow::new(&config.home(), &config.ram_dir(), rank.clone()));
             let budget = budget.clone().with_overflow(overflow.flatten().map(Arc::new));
@@ -164,10 +161,10 @@ impl LocalSession {
             let ownership = home
                 .lock(&config, peers.as_ref().map(|peers| peers.network.me()), &clock)
                 .inspect_err(|e| failure::report(&config, peers.as_ref(), start, e))?;
-            Ok((home, path, budget, ram, ownership))
+            Ok((home, budget, ram, ownership))
         };
         // An agent has waited for `tierkeep rm` already.
-        let (home, path, budget, ram, ownership) =
+        let (home, budget, ram, ownership) =
             if mapped { Gate::pass(&config, &*clock, take_rank) } else { take_rank() }
                 .map_err(|e| if_full(&config, e))?;
         takes_over(ownership.id())?;
@@ -230,7 +227,6 @@ impl LocalSession {
             start_lock: Mutex::new(start_lock),
             run_lease: Mutex::default(),
             bucket_lease: Mutex::default(),
-            path: Mutex::new(Some(path)),
             has_ended: false.into(),
             running: Mutex::new(None),
             resume_decisions: Mutex::new(0),

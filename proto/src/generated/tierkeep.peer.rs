@@ -13,6 +13,9 @@ pub struct Location {
     /// Absent if the sender does not know it.
     #[prost(message, optional, tag = "5")]
     pub umask: ::core::option::Option<super::trainer::Umask>,
+    /// As in `trainer.Open`.
+    #[prost(bytes = "vec", optional, tag = "6")]
+    pub real_path: ::core::option::Option<::prost::alloc::vec::Vec<u8>>,
 }
 /// Identifies a checkpoint of the run.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -422,6 +422,9 @@ pub struct Open {
     /// All ranks share this node's RAM.
     #[prost(bool, tag = "42")]
     pub is_one_node: bool,
+    /// Where the links of `destination` led when the sender opened the run. Empty if it had none.
+    #[prost(bytes = "vec", optional, tag = "43")]
+    pub real_path: ::core::option::Option<::prost::alloc::vec::Vec<u8>>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Bucket {

@@ -14,14 +14,14 @@ use tierkeep_proto::trainer::{self as wire};
 pub(crate) use crate::cluster::convert::{error, failure, id, record_of, tier, tier_kind};
 use crate::{
     catalog::copies::{BadCopy, ShardCopy},
-    config::{Config, bucket::Bucket, job::JobNames},
+    config::{Config, Resolved, bucket::Bucket, job::JobNames},
     error::{Error, Result},
     format::{
         manifest::decode,
         paths::{AttemptDir, CheckpointKey},
     },
     ids::{Id, Rank, Step},
-    restore::{shard::ShardReader, sources::RepairService},
+    restore::{origin::Origin, shard::ShardReader, sources::RepairService},
     state::replicated::Rule,
     tier::{Access, Tier, object::address::is_url},
     util::events::{Event, EventLog, Severity},
@@ -35,6 +35,7 @@ fn milliseconds(time: Duration) -> u64 {
 pub(crate) fn open(config: &Config, start: Id, nonce: Id) -> wire::Open {
     wire::Open {
         destination: config.destination.as_os_str().as_bytes().to_vec(),
+        real_path: config.resolved.wire(&config.destination),
         rank: config.rank,
         world: config.world,
         savers: config.savers.clone(),
@@ -100,8 +101,11 @@ pub(crate) fn config(open: &wire::Open, ram_root: PathBuf) -> Result<Config> {
     let length = |ms: u64, max_s: u64| Duration::from_millis(ms).min(Duration::from_secs(max_s));
     let savers = open.savers.clone();
     let all = || vec![Rule { pattern: "*".into(), ranks: savers.clone() }];
+    let destination = crate::config::absolute(&destination)?;
+    let confirmed = Origin::confirm(&ram_root, &destination, open.real_path.as_deref());
     let config = Config {
-        destination: crate::config::absolute(&destination)?,
+        resolved: confirmed.unwrap_or_else(|| Resolved::now(&destination)),
+        destination,
         is_folder_chosen: true,
         job: JobNames { given: open.given_job.clone(), derived: open.derived_job.clone() },
         agent: None,

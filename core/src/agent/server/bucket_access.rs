@@ -69,7 +69,7 @@ pub(super) fn open(
         tier,
         bucket: bucket.clone(),
         node: Arc::downgrade(node),
-        run: who.run_at(&config.destination),
+        run: who.run_of(config),
         leads,
         is_admitted: AtomicBool::new(false),
     });

@@ -15,7 +15,7 @@ use tierkeep_proto::trainer::{self as wire};
 use super::{bucket_access, connection::Connection, rank::HostedRank, workers::OPEN_MAX};
 use crate::{
     agent::protocol::convert,
-    config::{Config, node_disk, real},
+    config::{Config, node_disk},
     error::{Error, Result},
     format::paths::{FILES, RESET},
     tier::{Entry, SlicePayload, Tier, disk::DiskTier, retry::RetryTier},
@@ -101,7 +101,7 @@ pub(super) fn open(from: &Connection, open: &wire::Open) -> Result<(Config, Arc<
             bucket
         } else {
             DiskTier::open(&config.home())?; // The user must be able to write there.
-            let location = from.peer.who.run_at(&config.destination);
+            let location = from.peer.who.run_of(&config);
             let disk = node_disk::writer(&config.home())?.within(node.disk_quotas(&location));
             Arc::new(RetryTier::new(disk, clock))
         };
@@ -110,7 +110,7 @@ pub(super) fn open(from: &Connection, open: &wire::Open) -> Result<(Config, Arc<
 
 /// Another user may get the rank at any time, so each request is checked.
 fn check_owner(from: &Connection, config: &Config) -> Result<()> {
-    let entry = from.host.node.entry_at(&(real(&config.destination), config.rank));
+    let entry = from.host.node.entry_at(&(config.real(), config.rank));
     match entry.and_then(|entry| entry.seen()) {
         Some(hosted) if hosted.who.uid != from.peer.who.uid => {
             Err(Error::Fenced { why: format!("{} belongs to another user", hosted.name()) })

@@ -78,7 +78,7 @@ impl AgentServer {
     /// This thread must act as `who`.
     fn check_may_write(&self, run: &Config, who: &UserIds) -> Result<()> {
         if !run.is_bucket_only() {
-            DiskTier::open(&run.destination)?;
+            DiskTier::open(&run.home())?;
         }
         if let Some(folder) = run.bucket.as_ref().and_then(|bucket| folder_of(&bucket.url)) {
             DiskTier::open(folder)?;

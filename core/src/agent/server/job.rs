@@ -28,7 +28,7 @@ use crate::{
         survey::{InBucket, in_bucket, survey},
     },
     cluster::{RunLocation, json, parity},
-    config::{self, Config, bucket::Bucket, job::agent_lock, real, real_path::Resolved},
+    config::{self, Config, Resolved, bucket::Bucket, job::agent_lock},
     error::{Context, Error, Result},
     tier::{
         Tier,
@@ -47,8 +47,7 @@ use crate::{
 pub(super) struct JobRun {
     pub(super) ram_dir: PathBuf,
     destination: PathBuf,
-    /// For the agent's whole life, as `ram_dir`.
-    _path: Arc<Resolved>,
+    resolved: Resolved,
     home: PathBuf,
     /// The bucket of the last trainer.
     bucket: Mutex<Option<Bucket>>,
@@ -72,15 +71,20 @@ pub struct JobWork {
 
 impl JobRun {
     /// Refuses every other run.
-    pub(super) fn check(&self, destination: &Path) -> Result<()> {
-        if destination == self.destination || real(destination) == real(&self.destination) {
+    pub(super) fn check(&self, location: &RunLocation) -> Result<()> {
+        let RunLocation { destination, .. } = location;
+        if *destination == self.destination
+            || location.real() == self.resolved.of(&self.destination)
+        {
             return Ok(());
         }
         Err(not_served(destination))
     }
 
     pub(super) fn admit(&self, config: &Config) -> Result<()> {
-        self.check(&config.destination)?;
+        if config.real() != self.resolved.of(&self.destination) {
+            return Err(not_served(&config.destination));
+        }
         locked(&self.bucket).clone_from(&config.bucket);
         Ok(())
     }
@@ -88,10 +92,11 @@ impl JobRun {
     /// Keeps the request of a peer or a reader inside the run.
     pub(super) fn confine(&self, location: &mut RunLocation, ask: Option<&Ask>) -> Result<()> {
         if !ask.is_some_and(is_about_node) {
-            self.check(&location.destination)?;
+            self.check(location)?;
         }
         // A link in the sender's path could lead elsewhere a moment later.
         location.destination.clone_from(&self.destination);
+        location.resolved.clone_from(&self.resolved);
         let files = match ask {
             Some(Ask::Look(look)) => &look.files[..],
             Some(Ask::Open(open)) => std::slice::from_ref(&open.name),
@@ -180,11 +185,12 @@ impl AgentServer {
         settings: Settings,
         destination: &Path,
     ) -> Result<(Arc<Self>, UnixListener)> {
-        let ram_dir = config::ram_dir(&settings.ram_root, destination);
-        let home = config::home(&settings.ram_root, destination);
+        let resolved = Resolved::now(destination);
+        let ram_dir = config::ram_dir_of_real(&settings.ram_root, &resolved.of(destination));
+        let home = config::home(&settings.ram_root, &resolved.of(destination));
         let job = JobRun {
             destination: destination.into(),
-            _path: Resolved::new(destination),
+            resolved,
             overflow: Overflow::new(&home, &ram_dir, None).map(Arc::new),
             has_default_budget: settings.ram_bytes_max.is_none(),
             ram_dir,

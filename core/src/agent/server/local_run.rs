@@ -57,7 +57,7 @@ impl LocalRun<'_> {
 
     /// The run's ranks on this node.
     pub(super) fn ranks(self) -> Vec<Arc<HostedRank>> {
-        let real = crate::config::real(&self.location.destination);
+        let real = self.location.real();
         let of_it = self.node.rank_entries().into_iter().filter(|((dir, _), _)| *dir == real);
         of_it.filter_map(|(_, rank_entry)| rank_entry.seen()).collect()
     }

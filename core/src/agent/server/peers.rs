@@ -60,15 +60,11 @@ impl PeerService {
                  tierkeep on all nodes",
             )
         })?;
-        let mut location = RunLocation::of(location)?;
-        if let Some(job) = &self.node.job {
-            job.confine(&mut location, request.ask.as_ref())?;
-        }
+        let location = self.node.locate(location, request.ask.as_ref())?;
         let run = self.node.run(&location);
         if let Some(Ask::Query(query)) = &request.ask {
             return queries::answer(&self.replicas, run, json::decode(query)?);
         }
-        self.node.act_as(&location)?;
         let from = request.from;
         if from == READER && !matches!(request.ask, Some(Ask::Relay(_))) {
             run.check_owner()?;
@@ -107,7 +103,7 @@ impl PeerService {
             _ => false,
         };
         let listener = || {
-            let location = RunLocation::of(location?).ok()?;
+            let location = self.node.locate(location?, None).ok()?;
             Leader { run: self.node.run(&location), attempt: &news.attempt }.listener(&news, within)
         };
         let listener = if has_none && !within.is_zero() { listener() } else { None };

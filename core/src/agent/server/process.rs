@@ -6,7 +6,6 @@ use std::{
         fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd},
         unix::net::UnixStream,
     },
-    path::Path,
     sync::OnceLock,
     time::Duration,
 };
@@ -18,6 +17,7 @@ use rustix::{
 
 use crate::{
     cluster::RunLocation,
+    config::Config,
     util::{sys, umask::Umask},
 };
 
@@ -53,10 +53,18 @@ impl UserIds {
         Self { uid: uid.as_raw(), gid: gid.as_raw(), groups: Vec::new(), umask: Umask::default() }
     }
 
-    /// This user's run at `destination`.
-    pub(super) fn run_at(&self, destination: &Path) -> RunLocation {
+    /// The run of this user's rank.
+    pub(super) fn run_of(&self, config: &Config) -> RunLocation {
         let Self { uid, gid, groups, umask } = self.clone();
-        RunLocation { destination: destination.into(), uid, gid, groups, umask }
+        let Config { destination, resolved, .. } = config;
+        RunLocation {
+            destination: destination.clone(),
+            resolved: resolved.clone(),
+            uid,
+            gid,
+            groups,
+            umask,
+        }
     }
 }
 

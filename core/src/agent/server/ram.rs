@@ -459,7 +459,7 @@ fn has_ending_rank(node: &NodeState, shortage: &Shortage) -> bool {
 }
 
 fn key_of(location: &RunLocation) -> RunKey {
-    (crate::config::real(&location.destination), location.uid)
+    (location.real(), location.uid)
 }
 
 /// How long this node waits for its turn to ask all nodes, and how long the turns of all nodes take.

@@ -97,7 +97,7 @@ impl NodeState {
 
     /// Whether some rank of the run has a trainer on this node, or may have one that reconnects.
     pub(super) fn may_have_trainer(&self, location: &RunLocation) -> bool {
-        let dir = crate::config::real(&location.destination);
+        let dir = location.real();
         let hosted = |rank: u32| self.entry_at(&(dir.clone(), rank))?.seen();
         let files = std::fs::read_dir(self.ram_dir(location).join(AGENT_RANKS))
             .into_iter()
@@ -178,9 +178,8 @@ impl AgentServer {
         let mut config = convert::config(&open, self.node.users.root_of(uid))?;
         config.lock_wait = Duration::ZERO;
         // The user can change the file, so the groups come from the agent's own list.
-        who.groups.extend(
-            self.node.health.known.groups_at(&who.run_at(&config.destination)).unwrap_or_default(),
-        );
+        who.groups
+            .extend(self.node.health.known.groups_at(&who.run_of(&config)).unwrap_or_default());
         who.umask = Umask::of(umask);
         self.node.users.act_as(&who)?;
         if file.parent().and_then(Path::parent) != Some(config.ram_dir().as_path()) {
@@ -208,7 +207,7 @@ impl AgentServer {
         {
             let _recovering =
                 rank_entry.recovers(record.attempt.number, &session.storage.is_awaited);
-            let dir = crate::config::real(&session.storage.config.destination);
+            let dir = session.storage.config.real();
             let had_leader = self.node.cluster.led_at(&dir, uid).is_some();
             session.go_on(record, record.decision + 1).inspect_err(|_| {
                 if !had_leader {

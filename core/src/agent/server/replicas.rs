@@ -79,7 +79,7 @@ impl Replicas {
         location: &RunLocation,
         rank: Rank,
     ) -> Result<((PathBuf, u32), Arc<ReplicaStore>)> {
-        let place = (crate::config::real(&location.destination), rank.0);
+        let place = (location.real(), rank.0);
         self.node.ram.touch(&self.node, location);
         let newest = self.node.cluster.led(location).map(|led| led.record.attempt.number);
         self.leave_to_replicas(location, &place, &|attempt| Some(attempt) < newest);
@@ -130,7 +130,7 @@ impl Replicas {
         location: &RunLocation,
         has_trainer: bool,
     ) -> Result<Vec<(u32, Arc<ReplicaStore>)>> {
-        let dir = crate::config::real(&location.destination);
+        let dir = location.real();
         let ram_dir = self.node.ram_dir(location);
         let ram = MemoryTier::reader(&ram_dir);
         let found = survey(&[&ram])?;
@@ -199,7 +199,7 @@ impl Replicas {
 
     /// Whether the run has a session, a store or a shard on this node.
     pub(super) fn has_ranks_of(&self, location: &RunLocation) -> Result<bool> {
-        let dir = crate::config::real(&location.destination);
+        let dir = location.real();
         let ram_dir = self.node.ram_dir(location);
         let has_store = locked(&self.stores).keys().any(|place| place.0 == ram_dir);
         Ok(has_store
@@ -291,6 +291,7 @@ impl Replicas {
             gid: who.gid,
             groups: who.groups,
             umask: Umask::from(note.owner.umask).wire(),
+            real_path: None,
         })?;
         self.node.act_as(&location)?;
         let ram_dir = self.node.ram_dir(&location);

@@ -518,9 +518,7 @@ impl Connection {
         {
             tracing::warn!("{}: {}", hosted.name(), e.chain());
         }
-        self.host
-            .node
-            .forget(&(crate::config::real(&config.destination), config.rank), &rank_entry);
+        self.host.node.forget(&(config.real(), config.rank), &rank_entry);
         self.host.node.changed.notify();
         done()
     }

@@ -171,7 +171,7 @@ const SAVE_TIMES_MAX: usize = 1024;
 
 impl HostedRank {
     pub(super) fn location(&self) -> RunLocation {
-        self.who.run_at(&self.session.storage.config.destination)
+        self.who.run_of(&self.session.storage.config)
     }
 
     pub(super) fn was_saved(&self, key: CheckpointKey) {

@@ -108,7 +108,8 @@ impl Tenancy {
         places: &[String],
         open: &wire::Open,
     ) -> Result<wire::Open> {
-        let mut own = open.clone();
+        // The links in a pod are not those of the node.
+        let mut own = wire::Open { real_path: None, ..open.clone() };
         let destination = PathBuf::from(OsString::from_vec(open.destination.clone()));
         match destination.to_str().filter(|text| is_url(text)) {
             Some(url) => check_place(tenant, places, url)?,

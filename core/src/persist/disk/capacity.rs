@@ -19,7 +19,7 @@ impl DiskLane {
     /// `None` if the file system does not report its size.
     pub(in crate::persist) fn capacity(&self) -> Option<Capacity> {
         let disk = self.context.disk_limits.clone();
-        let bytes = call(&self.context.config.destination, move |_| Ok(disk.capacity())).ok()??;
+        let bytes = call(&self.context.config.real(), move |_| Ok(disk.capacity())).ok()??;
         let peers = self.peers.as_ref().filter(|_| !self.is_same_disk());
         Some(Capacity {
             node: peers.map(|peers| peers.node()),

@@ -34,7 +34,7 @@ use crate::{
     cluster::{Peers, RunLocation, convert, remote_tier::read_files},
     config::{
         node_disk::{self, bytes_to_leave},
-        ram_dir,
+        ram_dir_of_real,
         retention::Rules,
     },
     error::{Context, Error, Result},
@@ -89,14 +89,14 @@ impl Folder {
         quotas: Arc<[Quota]>,
         list: Arc<RunList>,
     ) -> Self {
-        let root = run.destination.clone();
+        let root = run.real();
         let disk = DiskTier::reader(&root);
         let (changing, presence) = Default::default();
         Self { run, list, root, disk, ram_root, quotas, changing, presence }
     }
 
     pub(super) fn ram(&self) -> MemoryTier {
-        MemoryTier::reader(&ram_dir(&self.ram_root, &self.root))
+        MemoryTier::reader(&ram_dir_of_real(&self.ram_root, &self.root))
     }
 
     /// The disk tier with this node's limits, for payloads.

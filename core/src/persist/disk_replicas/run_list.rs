@@ -90,7 +90,7 @@ fn path(dir: &Path, run: &RunLocation) -> PathBuf {
 fn add(dir: &Path, run: &RunLocation) -> Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).at("create", dir)?;
     dir.ancestors().skip(1).take(2).try_for_each(crate::util::files::sync_dir)?;
-    let RunLocation { destination, uid, gid, groups, umask } = run.clone();
+    let RunLocation { destination, uid, gid, groups, umask, .. } = run.clone();
     let entry =
         serde_json::to_vec(&Entry { format: record::FORMAT, destination, uid, gid, groups, umask });
     let entry = entry.map_err(|e| Error::invalid(format!("{}: {e}", run.destination.display())))?;

@@ -71,7 +71,7 @@ impl Session for Arc<LocalSession> {
     fn pin(&self, step: u64, pinned: bool) -> Result<()> {
         let _scope = self.running().map(|(_, persister)| persister.limit_calls(false));
         let session = self.clone();
-        call(&self.storage.config.destination, move |_| session.set_pin(Step(step), pinned))
+        call(&self.storage.config.real(), move |_| session.set_pin(Step(step), pinned))
     }
 
     fn note(&self, key: &CheckpointKey, meta: &Meta) -> Result<()> {

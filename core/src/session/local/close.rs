@@ -242,7 +242,6 @@ impl LocalSession {
         self.leading().has_ended.store(true, Ordering::Release);
         self.has_ended.store(true, Ordering::Release);
         let start_lock = locked(&self.start_lock).take();
-        locked(&self.path).take();
         locked(&self.run_lease).take();
         locked(&self.bucket_lease).take();
         if start_lock.is_some_and(|lock| lock.is_current())

@@ -202,7 +202,7 @@ impl LocalSession {
         if budget.overflow().is_some_and(|files| files.is_active())
             || config.ram_root.starts_with(&config.destination)
         {
-            call(&config.destination, |home| Ok(filesystem(home).is_ok()))?;
+            call(&config.real(), |home| Ok(filesystem(home).is_ok()))?;
         }
         Ok(())
     }

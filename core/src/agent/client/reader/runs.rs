@@ -257,7 +257,7 @@ pub(super) fn own(tunnel: &Arc<Tunnel>, destination: &Path) -> Peers {
     let gid = rustix::process::getegid().as_raw();
     let umask = Umask::of_command(umask::current());
     let location =
-        RunLocation { destination: destination.into(), uid, gid, groups: Vec::new(), umask };
+        RunLocation { destination: destination.into(), uid, gid, umask, ..Default::default() };
     Peers { network: tunnel.clone(), location, cluster: Arc::default() }
 }
 

@@ -99,13 +99,7 @@ pub(super) fn ask_nodes(
     // Every request names a run, although this one is about none.
     let uid = rustix::process::geteuid().as_raw();
     let gid = rustix::process::getegid().as_raw();
-    let location = RunLocation {
-        destination: "/health".into(),
-        uid,
-        gid,
-        groups: Vec::new(),
-        umask: Default::default(),
-    };
+    let location = RunLocation { destination: "/health".into(), uid, gid, ..Default::default() };
     let peers = Peers { network: network.clone(), location, cluster: node.cluster.clone() };
     ask(&peers, nodes, Ask::NodeHealth(wire::NodeHealth {})).collect()
 }

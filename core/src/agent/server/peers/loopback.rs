@@ -6,7 +6,7 @@ use tierkeep_proto::peer as wire;
 
 use super::PeerService;
 use crate::{
-    cluster::{ChunkSink, Chunks, Network, RunLocation, Ticket, placement::Node},
+    cluster::{ChunkSink, Chunks, Network, Ticket, placement::Node},
     error::{Error, Result},
     tier::Source,
     util::sys,
@@ -37,8 +37,8 @@ impl Network for Loopback {
     }
 
     fn ask(&self, _: &str, request: wire::Request, _: Duration) -> Result<wire::Reply> {
-        // The calling thread acts as the run's user already.
-        let location = RunLocation::of(request.location.unwrap_or_default())?;
+        let location =
+            self.0.node.locate(request.location.unwrap_or_default(), request.ask.as_ref())?;
         Ok(wire::Reply { answer: Some(self.0.answer_one(&location, &request.from, request.ask)?) })
     }
 

@@ -127,7 +127,7 @@ impl Prefetcher {
             return Ok(Prefetched { step: None, ranks: Vec::new(), silent });
         };
         let one = |rank: &u32| {
-            let place = (crate::config::real(&peers.location.destination), *rank);
+            let place = (peers.location.real(), *rank);
             locked(&self.ranks).insert(place.clone());
             let came = self.prefetch_one(peers, &chosen, Rank(*rank));
             locked(&self.ranks).remove(&place);

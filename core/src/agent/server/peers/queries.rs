@@ -31,7 +31,6 @@ use crate::{
         timeline,
     },
     cluster::{RunLocation, json},
-    config::real,
     error::{Error, Result},
     format::paths::ATTEMPTS,
     restore::{damage, reader::Reader, removal, view::Change},
@@ -103,7 +102,7 @@ fn apply(run: LocalRun<'_>, change: Change) -> Result<()> {
             reader.set_pin(&key, is_pinned)?;
             let mut ranks = run.ranks();
             // Each user has a folder of their own for a run that is only in a bucket.
-            ranks.retain(|at| real(&at.session.storage.config.home()) == real(&run.home()));
+            ranks.retain(|at| at.session.storage.config.home() == run.home());
             for (_, persister) in ranks.iter().filter_map(|at| at.session.running()) {
                 persister.was_pinned(key.step.0, is_pinned)?;
             }

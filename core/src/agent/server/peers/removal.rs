@@ -78,7 +78,8 @@ impl RemovalRecord {
         let own = &self.destination;
         let other = &location.destination;
         self.user.0 == location.uid
-            && (own == other || own.file_name() == other.file_name() && real(own) == real(other))
+            && (own == other
+                || own.file_name() == other.file_name() && real(own) == location.real())
     }
 }
 
@@ -129,7 +130,7 @@ impl Removals {
     /// Begins or ends a hold. When this returns, a trainer has its rank or will wait. The calling thread acts
     /// as the run's owner.
     pub(super) fn hold_starts(&self, run: LocalRun<'_>, id: Id, is_on: bool) {
-        let dir = real(&run.location.destination);
+        let dir = run.location.real();
         let now = run.node.clock.monotonic();
         let ended = locked(&self.held).extract_if(.., |hold| hold.1 == id).next();
         ended.into_iter().for_each(|(.., gate)| gate.open());
@@ -170,7 +171,7 @@ impl Removals {
 
     /// Whether a job that starts with this run has to wait for `tierkeep rm`.
     pub(in crate::agent::server) fn is_being_removed(&self, config: &Config) -> bool {
-        let dir = real(&config.destination);
+        let dir = config.real();
         Gate::is_closed(config) || locked(&self.held).iter().any(|hold| hold.0 == dir)
     }
 
@@ -206,7 +207,7 @@ impl Removals {
     }
 
     fn delete_run(&self, replicas: &Replicas, run: LocalRun<'_>, removal: &Removal) -> Result<()> {
-        let dir = real(&run.location.destination);
+        let dir = run.location.real();
         let home = run.home();
         let ram_dir = run.ram_dir();
         let in_use = || Error::Shared {
@@ -265,7 +266,7 @@ impl Removals {
                 let (uid, gid, groups) = it.user.clone();
                 let nodes = Vec::from_iter(&successors - &it.informed);
                 work.push((
-                    RunLocation { destination, uid, gid, groups, umask: Default::default() },
+                    RunLocation { destination, uid, gid, groups, ..Default::default() },
                     it.removal.clone(),
                     nodes,
                 ));

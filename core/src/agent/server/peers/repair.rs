@@ -123,8 +123,7 @@ impl Repairs {
         for (place, (location, replica_store)) in locked(&self.replicas.stores).iter() {
             let lost = |owner: &ReplicaOwner| owner.replicas > 0 && !alive.contains(&owner.node);
             let Some(owner) = replica_store.owner().filter(lost) else { continue };
-            let is_replaced = self.has_new_leader(location, replica_store, &owner, alive)
-                == Some(true)
+            let is_replaced = self.has_new_leader(location, &owner, alive) == Some(true)
                 && !self.holds_resumed(location, replica_store);
             if replica_store.held().is_empty() || is_replaced {
                 continue;
@@ -160,19 +159,18 @@ impl Repairs {
     fn has_new_leader(
         &self,
         location: &RunLocation,
-        replica_store: &ReplicaStore,
         owner: &ReplicaOwner,
         alive: &BTreeSet<String>,
     ) -> Option<bool> {
-        let led = self.node.cluster.led_at(&replica_store.real_dir, location.uid)?;
+        let led = self.node.cluster.led(location)?;
         Some(led.record.attempt.number > owner.attempt && alive.contains(&led.node))
     }
 
     /// The same. If this agent knows no leader, because it was away when the record was sent, it asks
     /// others.
     fn is_led_elsewhere(&self, lost_rank: &LostRank, alive: &BTreeSet<String>) -> bool {
-        let LostRank { location, replica_store, owner, .. } = lost_rank;
-        let led = || self.has_new_leader(location, replica_store, owner, alive);
+        let LostRank { location, owner, .. } = lost_rank;
+        let led = || self.has_new_leader(location, owner, alive);
         let Some(peers) = self.node.run(location).peers().ok().filter(|_| led().is_none()) else {
             return led() == Some(true);
         };
@@ -190,11 +188,7 @@ impl Repairs {
 
     /// Whether `store` has the step that the newest attempt resumes from.
     fn holds_resumed(&self, location: &RunLocation, store: &ReplicaStore) -> bool {
-        let parent = self
-            .node
-            .cluster
-            .led_at(&store.real_dir, location.uid)
-            .and_then(|led| led.record.parent);
+        let parent = self.node.cluster.led(location).and_then(|led| led.record.parent);
         parent.is_some_and(|parent| store.held().contains(&parent.key()))
     }
 
@@ -202,7 +196,7 @@ impl Repairs {
     fn lacks_ranks(&self, lost: &LostRank) -> bool {
         let LostRank { location, replica_store, .. } = lost;
         let Ok(peers) = self.node.run(location).peers() else { return false };
-        let Some(led) = peers.cluster.led_at(&replica_store.real_dir, location.uid) else {
+        let Some(led) = peers.cluster.led(location) else {
             return false;
         };
         let savers = led.record.savers.len();
