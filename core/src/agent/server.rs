@@ -503,8 +503,8 @@ impl NodeState {
         self.users.act_as(&UserIds { uid, gid, groups, umask })
     }
 
-    /// The run that a peer's request is about. Afterwards this thread acts as the run's user, unless the request
-    /// is a query, which may be about no run.
+    /// The run that a peer's request is about. Afterwards this thread acts as the run's user, unless the
+    /// request is a query, which may be about no run.
     fn locate(
         &self,
         message: peer::Location,

@@ -31,8 +31,8 @@ const FIRST_TASK_WITHIN: Duration = Duration::from_secs(300);
 /// How long the job's other steps may hold up a requeue, however much time the job has left.
 const OTHER_STEPS_WITHIN: Duration = Duration::from_secs(1800);
 const LOOK: Duration = Duration::from_secs(1);
-/// The time limit by which a step shows the others that it has stopped and waits for them. The steps may share
-/// no folder, and Slurm lets a user set nothing else on a running step.
+/// The time limit by which a step shows the others that it has stopped and waits for them. The steps may
+/// share no folder, and Slurm lets a user set nothing else on a running step.
 const STOPPED: &str = "363-23:59:00";
 
 /// The job of which this process is a task.
