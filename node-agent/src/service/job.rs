@@ -7,7 +7,7 @@
 //! | `agent.toml` | the settings |
 //! | `job.json` | the run, and the nodes of the job's last start |
 //! | `lease` | locked by a trainer that uses the agent or is about to |
-//! | `closed` | no restart is expected: that trainer has closed cleanly, `tierkeep run` ends, or `gc` runs |
+//! | `closed` | no restart is expected: that trainer has closed, `tierkeep run` ends, or `gc` runs |
 //! | `ending` | no node expects a restart any more |
 //! | `store` | somebody waits until the newest step is in all its tiers. The agent deletes it then |
 //! | `unstored` | the step that had not arrived when the agent gave that up |

@@ -34,21 +34,25 @@ def killed(lab: Lab, level: str) -> str:
     return run
 
 
-def test_failed_job_stores_its_step_and_keeps_it_in_ram_for_a_restart_until_gc(lab: Lab) -> None:
-    """Nothing shows the ranks that a shell loop or Ray will start them again."""
+def test_job_that_fails_for_good_frees_its_memory(lab: Lab) -> None:
+    job = Job(lab.nodes[:2])
+    job.restore(lab.root / "gpt", disk_every=100)
+    job.save(1, "peer")
+    job.each("fail()")
+    job.kill()
+    assert_nothing_is_left(lab.nodes)
+    assert list(lab.root.glob(f"gpt/{1:020}/*/CHECKPOINT.json"))
+
+
+def test_gc_ends_the_agents_that_wait_for_the_restart_of_a_killed_job(lab: Lab) -> None:
     run, nodes = lab.root / "gpt", lab.nodes[:2]
-    waiting: list[list[int]] = []
-    for step in (1, 2):
-        job = Job(nodes)
-        assert job.restore(run, disk_every=100) == step - 1
-        assert step == 1 or [agents(node) for node in nodes] == waiting
-        job.save(step, "peer")
-        lab.nodes[1].run(COMMAND, "gc", str(run))  # It leaves the agent of a live job alone.
-        job.each("fail()")
-        job.kill()
-        assert list(run.glob(f"{step:020}/*/CHECKPOINT.json"))
-        waiting = [agents(node) for node in nodes]
-        assert all(waiting) and all(map(shards, nodes))
+    job = Job(nodes)
+    job.restore(run)
+    job.save(1, "disk")
+    lab.nodes[1].run(COMMAND, "gc", str(run))  # It leaves the agent of a live job alone.
+    job.save(2, "disk")
+    job.kill()
+    assert all(map(agents, nodes)) and all(map(shards, nodes))
     assert "memory" in lab.nodes[1].run(COMMAND, "gc", str(run))
     assert_nothing_is_left(lab.nodes)
 

@@ -454,8 +454,10 @@ class Session:
             self.closed = True
             if self._dispatcher is not None and self._dispatcher is not threading.current_thread():
                 self._dispatcher.join(abort_s)  # It reports the remaining events.
-            # Any launcher may restart a job that has failed, so its agents keep their RAM.
-            self.nodes.close(left() if left else 0, is_final=done and not failed)
+            # After a failure, the agents free the stored steps too, unless a restart needs them.
+            is_final = done and not (failed and self.may_leave_copies)
+            seconds = left() if left else 0
+            self.nodes.close(min(seconds, abort_s) if failed else seconds, is_final=is_final)
         if done and not failed:
             self._open_rank.withdraw()
             if self.ram_dir == self._on_disk:
