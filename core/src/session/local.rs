@@ -301,8 +301,7 @@ impl LocalSession {
         });
         let ParentDurability { on_disk, in_bucket, complete_in_bucket, is_others, stays } =
             started.stands;
-        let on_disk =
-            on_disk && !started.elsewhere.has_shard_on_no_disk(started.record.savers.len());
+        let on_disk = on_disk && !started.elsewhere.lacks_disk_copy(storage);
         // A checkpoint in the bucket is durable, so no slot waits to bring it to disk.
         let in_ram = keep.is_some() && !on_disk && !complete_in_bucket && !stays;
         let waits = in_ram && !storage.config.is_bucket_only();

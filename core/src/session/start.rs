@@ -56,6 +56,7 @@ use crate::{
     format::paths::{AttemptDir, CheckpointKey},
     ids::Rank,
     persist::{
+        disk_replicas::DiskReplicaTarget,
         earlier::BacklogStep,
         shards::absent::{REPORT_AFTER, if_alone},
     },
@@ -97,10 +98,16 @@ pub(crate) struct KnownReplicas {
 }
 
 impl KnownReplicas {
-    /// True if the leader saw a shard of the resumed checkpoint on no disk. `savers` is their number.
-    pub(crate) fn has_shard_on_no_disk(&self, savers: usize) -> bool {
-        let is_on_disk = |places: &&Vec<(_, _)>| places.iter().any(|at| at.1 == TierKind::Disk);
-        !self.places.is_empty() && self.places.values().filter(is_on_disk).count() < savers
+    /// True if the leader saw a shard of the resumed checkpoint on fewer disks than a new one would get.
+    pub(crate) fn lacks_disk_copy(&self, storage: &RankStorage) -> bool {
+        let is_on = |it: &DiskReplicaTarget| it.setting.unwrap_or(storage.replicas() > 0);
+        let has_replica = storage.disk_replicas.iter().any(is_on)
+            && storage.peers.iter().any(|peers| peers.members().alive.len() > 1);
+        let has_all = |places: &&Vec<(_, _)>| {
+            places.iter().filter(|at| at.1 == TierKind::Disk).count() > usize::from(has_replica)
+        };
+        !self.places.is_empty()
+            && self.places.values().filter(has_all).count() < storage.config.savers.len()
     }
 }
 

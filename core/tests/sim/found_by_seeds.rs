@@ -440,6 +440,24 @@ fn disk_that_has_a_shard_but_no_room_for_its_mark_holds_up_no_save() {
     });
 }
 
+/// The leader reads the step from its disk. The two nodes with the disk copies of a shard are lost too soon
+/// after each other for the agents' repair.
+#[test]
+fn resumed_step_gets_its_second_disk_copy_before_another_node_is_lost() {
+    seeds::check(1, 1, |cluster, seed| {
+        let idle = Duration::from_secs(4);
+        let mut trial = start(cluster, seed, Setup { idle, ..plain_setup(4) })?;
+        trial.run.job.kill();
+        os::sleep(3 * idle);
+        trial.lose(2);
+        trial.restart()?;
+        os::sleep(Duration::from_secs(1));
+        trial.run.oracle.disks_have_caught_up(false);
+        assert_eq!(trial.run.oracle.on_two_disks(), [trial.run.oracle.head()]);
+        trial.run.check_disk_replicas()
+    });
+}
+
 #[test]
 fn slow_disk_delays_the_upload_of_a_kept_step_by_one_save_at_most() {
     use requeue::one_more_tier::{judge, lose_the_cluster_as_an_upload_ends};
