@@ -29,7 +29,7 @@ mod without_disk;
 use std::sync::{Arc, Mutex};
 
 pub use self::progress::ToBucket;
-use self::progress::{AGAIN, BucketProgress, BucketTransfer};
+use self::progress::{BucketProgress, BucketTransfer};
 use super::{
     activity,
     context::{PersistContext, Turn},
@@ -49,7 +49,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     format::paths::{CheckpointKey, ranks},
     tier::Tier,
-    util::{clock::Deadline, events::add, failures::Failures, notify::locked},
+    util::{backoff::NextTry, clock::Deadline, events::add, failures::Failures, notify::locked},
 };
 
 /// The bucket and its settings, and what it has already.
@@ -136,11 +136,15 @@ impl BucketLane {
     }
 
     fn transfer(&self, step: u64) -> BucketTransfer {
-        let deadline = Deadline::after(&*self.context.clock, self.settings.wait);
-        let began_in_slot = self.source(step) == Source::Slot;
+        let has_no_shard = !self.context.config.saves();
         BucketTransfer {
-            began_in_slot,
-            ..BucketTransfer::new(step, deadline, self.context.config.saves())
+            step,
+            deadline: Deadline::after(&*self.context.clock, self.settings.wait),
+            furthest: (0, 0),
+            began_in_slot: self.source(step) == Source::Slot,
+            own_done: has_no_shard,
+            reported: has_no_shard,
+            next_try: NextTry::default(),
         }
     }
 

@@ -22,14 +22,17 @@ use crate::{
     format::paths::SEAL,
     ids::Rank,
     tier::TierKind,
-    util::{backoff::Backoff, notify::locked},
+    util::{
+        backoff::{Backoff, NextTry},
+        notify::locked,
+    },
 };
 
 /// A job that restarts within this time writes the step to the folder itself. It is also the pause after a
 /// failed write.
-const FOLDER_PAUSE: Duration = Duration::from_secs(10);
+const FOLDER_PAUSE: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(10));
 /// All remaining ranks ask the file server for the seal.
-const FOLDER_LOOK: Duration = Duration::from_secs(1);
+const FOLDER_LOOK: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(1));
 /// The pause between two tries in the bucket.
 const BUCKET_PAUSE: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
 
@@ -54,8 +57,13 @@ pub(super) struct Rescue {
     stage: RescueStage,
     /// The shards that it has written, in the stage `Written`.
     share: Vec<u32>,
-    not_before: Duration,
-    pause: Duration,
+    next_try: NextTry,
+}
+
+impl Rescue {
+    fn at(stage: RescueStage, next_try: NextTry) -> Self {
+        Self { stage, share: Vec::new(), next_try }
+    }
 }
 
 impl DiskLane {
@@ -76,9 +84,8 @@ impl Persister {
     pub(super) fn write_for_lost_ranks(&self) -> bool {
         let before = self.rescue_stage();
         if let Err(e) = self.rescue_to_folder(before) {
-            let not_before = self.context.clock.monotonic() + FOLDER_PAUSE;
-            let failed = Rescue { stage: RescueStage::Failed, not_before, ..Rescue::default() };
-            *locked(&self.disk.rescue) = failed;
+            let next_try = NextTry::default().later(FOLDER_PAUSE, self.context.clock.monotonic());
+            *locked(&self.disk.rescue) = Rescue::at(RescueStage::Failed, next_try);
             if matches!(e, Error::Fenced { .. } | Error::Broken { .. }) {
                 let _ = self.disk.check_fence(); // It ends this start, or else the next try does.
             } else if before != RescueStage::Failed {
@@ -96,22 +103,21 @@ impl Persister {
 
     fn rescue_to_folder(&self, stage: RescueStage) -> Result<()> {
         let context = &self.context;
-        let set = |stage, not_before| {
-            *locked(&self.disk.rescue) = Rescue { stage, not_before, ..Rescue::default() };
-        };
+        let at_once = NextTry::default();
+        let set = |stage, next_try| *locked(&self.disk.rescue) = Rescue::at(stage, next_try);
         let peers = self.peers.as_ref().filter(|peers| peers.replicas() > 0);
         let lost = peers.and_then(|peers| peers.surviving_step().zip(peers.surviving_ranks()));
         let is_new = stage == RescueStage::NotNeeded;
         let Some((key, survivors)) = lost.filter(|_| !is_new || self.disk.is_folder_shared())
         else {
-            set(RescueStage::NotNeeded, Duration::ZERO);
+            set(RescueStage::NotNeeded, at_once);
             return Ok(());
         };
         let step = key.step.0;
         if self.disk.sealed() >= Some(step) || (is_new && self.disk.has_seal(&key)?) {
-            set(RescueStage::Sealed(step), Duration::ZERO);
+            set(RescueStage::Sealed(step), at_once);
         } else if is_new {
-            set(RescueStage::Due(step), context.clock.monotonic() + FOLDER_PAUSE);
+            set(RescueStage::Due(step), at_once.later(FOLDER_PAUSE, context.clock.monotonic()));
         }
         let tier = &*context.disk;
         let finish =
@@ -159,7 +165,7 @@ impl Persister {
         let step = key.step.0;
         let before = locked(rescue).clone();
         if before.stage == RescueStage::Sealed(step)
-            || context.clock.monotonic() < before.not_before
+            || !before.next_try.is_due(context.clock.monotonic())
         {
             return Ok(false);
         }
@@ -175,18 +181,15 @@ impl Persister {
             let seals = survivors.first() == Some(&context.config.rank);
             Ok(seals && finish.seal_if_complete(&savers)?.is_empty())
         });
-        let pause = match tier.kind() {
-            TierKind::Object => BUCKET_PAUSE.after(before.pause),
-            _ => FOLDER_LOOK,
-        };
-        let not_before = context.clock.monotonic() + pause;
+        let pause = if tier.kind() == TierKind::Object { BUCKET_PAUSE } else { FOLDER_LOOK };
+        let next_try = before.next_try.later(pause, context.clock.monotonic());
         *locked(rescue) = match is_sealed {
             Ok(true) => {
                 tracing::info!("a node of the job is gone; {key} is in {} now", tier.address());
-                Rescue { stage: RescueStage::Sealed(step), ..Rescue::default() }
+                Rescue::at(RescueStage::Sealed(step), NextTry::default())
             }
-            Ok(false) => Rescue { stage: written, share, not_before, pause },
-            Err(_) => Rescue { stage: RescueStage::Failed, share, not_before, pause },
+            Ok(false) => Rescue { stage: written, share, next_try },
+            Err(_) => Rescue { stage: RescueStage::Failed, share, next_try },
         };
         is_sealed
     }

@@ -10,11 +10,8 @@ use std::time::Duration;
 use crate::{
     catalog::{holds::Metas, retention::InGrace},
     persist::ledger::Column,
-    util::{backoff::Backoff, clock::Deadline},
+    util::{backoff::NextTry, clock::Deadline},
 };
-
-/// The pause before a failed upload is tried again.
-pub(super) const AGAIN: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The step that is being uploaded to the bucket.
 #[derive(Debug)]
@@ -29,27 +26,7 @@ pub(super) struct BucketTransfer {
     pub(super) own_done: bool,
     /// This rank has reported to the leader that its shard is uploaded.
     pub(super) reported: bool,
-    /// After a failed try, the next one does not begin before this time.
-    pub(super) not_before: Duration,
-    /// The pause after the next failed try.
-    pub(super) pause: Duration,
-}
-
-impl BucketTransfer {
-    pub(super) fn new(step: u64, deadline: Deadline, saves: bool) -> Self {
-        let own_done = !saves;
-        let reported = !saves;
-        Self {
-            step,
-            deadline,
-            furthest: (0, 0),
-            began_in_slot: false,
-            own_done,
-            reported,
-            not_before: Duration::ZERO,
-            pause: AGAIN.min,
-        }
-    }
+    pub(super) next_try: NextTry,
 }
 
 /// How far a rank's uploads to the bucket are.

@@ -5,9 +5,9 @@
 //! - Every chunk is checked when it is read for the upload, and the bucket receives checksums that go back to
 //!   those of the save.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
-use super::{AGAIN, BucketLane, BucketTransfer, is_worth_retrying};
+use super::{BucketLane, BucketTransfer, is_worth_retrying};
 use crate::{
     catalog::commit::publish_shard,
     cluster::decisions::RankProgress,
@@ -20,8 +20,11 @@ use crate::{
     persist::{kept::Reason, outcome::Outcome, save::Level},
     restore::priority::{RESTORES, wait_within},
     tier::{Payload, packed::writer::pack, payload::ObservedPayload},
-    util::{clock::Deadline, events::add, notify::locked},
+    util::{backoff::Backoff, clock::Deadline, events::add, notify::locked},
 };
+
+/// The pause before a failed upload is tried again.
+const AGAIN: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 impl BucketLane {
     /// Uploads this rank's shard of the chosen step.
@@ -29,7 +32,8 @@ impl BucketLane {
         let clock = &*self.context.clock;
         let step = {
             let state = locked(&self.state);
-            let due = |now: &&BucketTransfer| !now.own_done && clock.monotonic() >= now.not_before;
+            let due =
+                |now: &&BucketTransfer| !now.own_done && now.next_try.is_due(clock.monotonic());
             let Some(now) = state.now.as_ref().filter(due) else { return Ok(false) };
             now.step
         };
@@ -90,8 +94,7 @@ impl BucketLane {
     fn wait_for_answer(&self, step: u64, e: &Error) {
         let clock = self.context.clock.monotonic();
         if let Some(now) = locked(&self.state).now.as_mut().filter(|now| now.step == step) {
-            now.not_before = clock + now.pause;
-            now.pause = AGAIN.after(now.pause);
+            now.next_try = now.next_try.later(AGAIN, clock);
         }
         self.warn_away(step, "the upload waits for the bucket, and tierkeep retries", e);
     }

@@ -24,7 +24,7 @@ use crate::{
     ids::{AttemptRef, Rank},
     tier::Tier,
     util::{
-        backoff::Backoff,
+        backoff::{Backoff, NextTry},
         clock::{Clock, SystemClock},
         notify::locked,
     },
@@ -50,8 +50,7 @@ pub(super) struct Client(Mutex<BTreeMap<String, Failure>>);
 #[derive(Debug)]
 struct Failure {
     why: String,
-    pause: Duration,
-    until: Duration,
+    next_try: NextTry,
 }
 
 /// What became of a request to store shards.
@@ -100,11 +99,7 @@ impl Client {
         let mut refused: BTreeSet<String> = {
             let mut failures = locked(&self.0);
             failures.retain(|node, _| members.alive.contains(node));
-            failures
-                .iter()
-                .filter(|(_, last)| now < last.until)
-                .map(|(node, _)| node.clone())
-                .collect()
+            paused(&failures, now)
         };
         let tries = if request.running.is_some() { TRIED_MAX } else { TRIED_IN_REPAIR_MAX };
         for _ in 0..tries {
@@ -140,24 +135,28 @@ impl Client {
     pub(super) fn retry_if_none_is_left(&self, members: &Members, answered: impl Fn(&str) -> bool) {
         let now = SystemClock.monotonic();
         let mut failures = locked(&self.0);
-        let paused = failures.iter().filter(|(_, last)| now < last.until);
-        let paused = BTreeSet::from_iter(paused.map(|(node, _)| node.clone()));
+        let paused = paused(&failures, now);
         if paused.is_empty() || !members.partners(1, &paused).is_empty() {
             return;
         }
         for (_, last) in failures.iter_mut().filter(|(node, _)| answered(node)) {
-            last.until = now;
+            last.next_try.not_before = now;
         }
     }
 
     fn add_failure(&self, node: &str, error: &Error) {
         let why = error.chain();
         let mut failures = locked(&self.0);
-        let pause = failures.get(node).map(|last| PAUSE.after(last.pause));
-        let pause = pause.unwrap_or_default();
-        failures
-            .insert(node.into(), Failure { why, pause, until: SystemClock.monotonic() + pause });
+        let later = |last: &Failure| last.next_try.later(PAUSE, SystemClock.monotonic());
+        let next_try = failures.get(node).map(later).unwrap_or_default();
+        failures.insert(node.into(), Failure { why, next_try });
     }
+}
+
+/// The nodes that are left out `now`.
+fn paused(failures: &BTreeMap<String, Failure>, now: Duration) -> BTreeSet<String> {
+    let paused = failures.iter().filter(|(_, last)| !last.next_try.is_due(now));
+    paused.map(|(node, _)| node.clone()).collect()
 }
 
 impl RunReplicas {

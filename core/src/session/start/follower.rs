@@ -28,7 +28,7 @@ use crate::{
     ids::{AttemptRef, Rank},
     persist::locate::holders_in,
     session::context::RankStorage,
-    util::backoff::Backoff,
+    util::backoff::{Backoff, NextTry},
 };
 
 /// Pause between two requests for the leader, at first and at most. Requests are a fallback: the
@@ -40,11 +40,9 @@ const ASK_PAUSE: Backoff = Backoff::new(Duration::from_millis(250), Duration::fr
 #[derive(Debug, Default)]
 pub(super) struct LeaderPoll {
     asked: usize,
-    next: Duration,
-    pause: Duration,
+    next_try: NextTry,
     /// An attempt that this rank could not join, and when it tries again.
-    refused: Option<(AttemptRef, Duration)>,
-    refused_pause: Duration,
+    refused: Option<(AttemptRef, NextTry)>,
     /// When this rank first found a leader with other settings.
     differs_since: Option<Duration>,
 }
@@ -60,14 +58,12 @@ impl LeaderPoll {
 
     /// True if the last try to join this attempt was a moment ago.
     fn is_early(&self, attempt: &AttemptRef, now: Duration) -> bool {
-        self.refused.is_some_and(|(refused, next)| refused == *attempt && now < next)
+        self.refused.is_some_and(|(refused, next)| refused == *attempt && !next.is_due(now))
     }
 
     fn refuse(&mut self, attempt: AttemptRef, now: Duration) {
-        let same = self.refused.is_some_and(|(refused, _)| refused == attempt);
-        self.refused_pause =
-            if same { JOIN_PAUSE.after(self.refused_pause) } else { JOIN_PAUSE.min };
-        self.refused = Some((attempt, now + self.refused_pause));
+        let last = self.refused.filter(|(refused, _)| *refused == attempt).map(|(_, last)| last);
+        self.refused = Some((attempt, last.unwrap_or_default().later(JOIN_PAUSE, now)));
     }
 }
 
@@ -252,7 +248,7 @@ fn leader(
         return Ok(Some(led));
     }
     let now = storage.clock.monotonic();
-    if now < asking.next {
+    if !asking.next_try.is_due(now) {
         return Ok(None);
     }
     let members = peers.members();
@@ -268,7 +264,6 @@ fn leader(
         _ => {} // The next agent may know.
     }
     asking.asked += 1;
-    asking.pause = ASK_PAUSE.after(asking.pause);
-    asking.next = now + asking.pause;
+    asking.next_try = asking.next_try.later(ASK_PAUSE, now);
     Ok(peers.cluster.led(&peers.location).filter(ours))
 }
