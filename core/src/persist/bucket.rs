@@ -52,16 +52,6 @@ use crate::{
     util::{backoff::NextTry, clock::Deadline, events::add, failures::Failures, notify::locked},
 };
 
-/// The bucket and its settings, and what it has already.
-pub(crate) struct BucketTarget {
-    pub(crate) tier: Arc<dyn Tier>,
-    pub(crate) settings: Bucket,
-    /// The step that this start resumed from, if it has to be copied to the bucket.
-    pub(crate) first: Option<u64>,
-    /// The same step, if the bucket has it.
-    pub(crate) sealed: Option<u64>,
-}
-
 /// Uploads shards to the bucket. See the module's documentation.
 pub(super) struct BucketLane {
     context: Arc<PersistContext>,
@@ -76,20 +66,22 @@ pub(super) struct BucketLane {
 }
 
 impl BucketLane {
+    /// `None` if the run has no bucket. `has_parent`: it has the step that this start resumed from.
+    /// `needs_parent`: that step has to be copied there.
     pub(super) fn new(
         context: Arc<PersistContext>,
         shards: Arc<RamShards>,
-        target: BucketTarget,
-    ) -> Self {
-        let BucketTarget { tier, settings, first, sealed } = target;
-        if let Some(step) = sealed {
-            context.apply(Event::Arrived(Level::Object, step));
-        }
-        if let Some(step) = first {
-            context.apply(Event::ParentWaits(step));
+        has_parent: bool,
+        needs_parent: bool,
+    ) -> Option<Self> {
+        let (tier, settings) = context.sources.bucket.clone().zip(context.config.bucket.clone())?;
+        match context.record.parent {
+            Some(parent) if has_parent => context.apply(Event::Arrived(Level::Object, parent.step)),
+            Some(parent) if needs_parent => context.apply(Event::ParentWaits(parent.step)),
+            _ => {}
         }
         let (state, rescue, failures) = Default::default();
-        Self { context, shards, tier, settings, state, rescue, failures }
+        Some(Self { context, shards, tier, settings, state, rescue, failures })
     }
 
     /// Continues with the upload that an earlier owner of this start was at.

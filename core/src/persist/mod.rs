@@ -71,7 +71,7 @@ use std::sync::{Arc, Mutex};
 pub(crate) use self::disk::Capacity;
 pub(crate) use self::lost_ranks::RescueStage;
 use self::{
-    bucket::{BucketLane, BucketTarget},
+    bucket::BucketLane,
     context::{PersistContext, Turn},
     disk::DiskLane,
     disk_replicas::DiskReplicaTarget,
@@ -96,12 +96,14 @@ pub(crate) struct PersistStart {
     pub(crate) shards: Vec<Shard>,
     /// The checkpoint that this start resumed from is not sealed on disk.
     pub(crate) parent_waits: bool,
+    /// The bucket has its seal.
+    pub(crate) parent_in_bucket: bool,
+    /// It has to be copied to the bucket.
+    pub(crate) parent_for_bucket: bool,
     /// On the leader: the kept steps that are not in their tiers yet.
     pub(crate) backlog: Vec<BacklogStep>,
     /// The agents of other nodes, if this node has one.
     pub(crate) peers: Option<PeerTarget>,
-    /// The bucket, if the run has one.
-    pub(crate) bucket: Option<BucketTarget>,
     /// The disk replicas of this node, if it has an agent with peers.
     pub(crate) disk_replicas: Option<DiskReplicaTarget>,
 }
@@ -112,7 +114,7 @@ pub(crate) struct Persister {
     shards: Arc<RamShards>,
     disk: DiskLane,
     peers: Option<Arc<PeerLane>>,
-    bucket: Option<Arc<BucketLane>>,
+    bucket: Option<BucketLane>,
     /// How often steps go ahead of the schedule. No other lock is taken while this one is held.
     pace: Mutex<drain::Pace>,
     own_write: Mutex<only_slot::OwnWrite>,
@@ -132,9 +134,12 @@ impl Persister {
     pub(crate) fn new(context: PersistContext, start: PersistStart) -> Result<Arc<Self>> {
         let context = Arc::new(context);
         let shards = Arc::new(RamShards::new(context.clone(), start.shards));
-        let bucket = start
-            .bucket
-            .map(|target| Arc::new(BucketLane::new(context.clone(), shards.clone(), target)));
+        let bucket = BucketLane::new(
+            context.clone(),
+            shards.clone(),
+            start.parent_in_bucket,
+            start.parent_for_bucket,
+        );
         let peers = start
             .peers
             .map(|target| Arc::new(PeerLane::new(context.clone(), shards.clone(), target)));

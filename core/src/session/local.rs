@@ -37,7 +37,7 @@ pub(crate) use self::adapter::LocalAttempt;
 use self::{
     home::Home,
     leading::{Leading, StartingGuard},
-    run::{ResumeState, Running},
+    run::Running,
 };
 use crate::{
     catalog::{
@@ -55,7 +55,7 @@ use crate::{
     restore::{origin::Origin, removal::Gate, shard::ShardReader, sources::RestoreEnd},
     session::{
         context::{RankStorage, SessionContext},
-        start::{ParentDurability, begin, failure, if_full, lease_run},
+        start::{begin, failure, if_full, lease_run},
     },
     tier::{
         Tier, TierKind,
@@ -290,7 +290,7 @@ impl LocalSession {
             let needed: Vec<_> = backlog.chain(keep.clone()).collect();
             clear_strangers(&*storage.ram, &storage.config, &needed);
         }
-        let is_durable = started.stands.on_disk || started.stands.complete_in_bucket;
+        let is_durable = started.stands.is_durable;
         // A rank that does not save may have the only copy of the resumed checkpoint from an earlier attempt.
         let keeps_slot = storage.config.saves() || !is_durable;
         forget();
@@ -299,13 +299,12 @@ impl LocalSession {
             found.slot = slot.and_then(|slot| slot.map().cloned());
             found
         });
-        let ParentDurability { on_disk, in_bucket, complete_in_bucket, is_others, stays } =
-            started.stands;
-        let on_disk = on_disk && !started.elsewhere.lacks_disk_copy(storage);
-        // A checkpoint in the bucket is durable, so no slot waits to bring it to disk.
-        let in_ram = keep.is_some() && !on_disk && !complete_in_bucket && !stays;
-        let waits = in_ram && !storage.config.is_bucket_only();
-        let step = keep.as_ref().map(|key| key.step.0);
+        let mut stands = started.stands;
+        if started.elsewhere.lacks_disk_copy(storage) {
+            // A checkpoint in the bucket is durable, so no slot waits to bring it to disk.
+            stands.is_durable = stands.complete_in_bucket;
+        }
+        let in_ram = stands.waits_in_ram(&started.record);
         // A shard that is not durable goes to disk from its slot. Replicas are sent from the slot in
         // either case.
         let is_own =
@@ -315,16 +314,7 @@ impl LocalSession {
         let resumed = resumed.and_then(|found| resumed_shard(&storage.pool, found));
         let resumed = resumed.into_iter().collect();
         let record = started.record.clone();
-        let found = ResumeState {
-            parent_waits: waits,
-            parent_stays_in_ram: stays && !is_durable,
-            parent_has_other_savers: is_others,
-            first_for_bucket: step.filter(|_| storage.lacks_in_bucket(started.stands)),
-            in_bucket: step.filter(|_| in_bucket),
-            shards: resumed,
-            is_read: true,
-        };
-        let persister = self.run(started.record, started.elsewhere, found)?;
+        let persister = self.run(started.record, started.elsewhere, stands, resumed, true)?;
         self.free_spare_slots(&persister, keep.as_ref().filter(|_| keeps_slot))?;
         if (keep.is_none() || is_durable) && !record.rollback && !record.replaces {
             self.sweep_overflow(&persister);

@@ -450,13 +450,16 @@ fn check_bucket(storage: &RankStorage, record: &AttemptRecord) -> Result<()> {
 /// Where the checkpoint that an attempt resumes from is durable.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ParentDurability {
-    pub(crate) on_disk: bool,
+    /// It is sealed on disk, or the bucket has the shards of all ranks. The bucket may lack the seal, because
+    /// the process that sent the last shard may have died before it wrote that.
+    pub(crate) is_durable: bool,
+    /// The bucket has the shards of all ranks.
+    pub(crate) complete_in_bucket: bool,
     /// Sealed in the bucket, as far as it is known. A bucket that does not answer now is asked again
     /// before an upload.
     pub(crate) in_bucket: bool,
-    /// The bucket has the shards of all ranks. The seal may be missing, because the process that sent
-    /// the last shard may have died before it wrote the seal.
-    pub(crate) complete_in_bucket: bool,
+    /// It has to go to the bucket, as far as it is known.
+    pub(crate) for_bucket: bool,
     /// The ranks that save now are not those that saved this checkpoint.
     pub(crate) is_others: bool,
     /// The same in a job without other nodes. No rank copies the checkpoint to other tiers then: it stays
@@ -483,7 +486,15 @@ impl ParentDurability {
         let stays = is_others && storage.peers.is_none();
         // The mark on a node's own disk says nothing about the shards that its ranks adopt.
         let on_disk = on_disk && (stays || !is_others);
-        Ok(Self { on_disk, in_bucket, complete_in_bucket, is_others, stays })
+        let is_durable = on_disk || complete_in_bucket;
+        let is_source = is_durable || storage.config.is_bucket_only();
+        let for_bucket = storage.bucket.is_some() && is_source && !in_bucket && !stays;
+        Ok(Self { is_durable, complete_in_bucket, in_bucket, for_bucket, is_others, stays })
+    }
+
+    /// Whether the ranks of `record` have to copy it from RAM to a durable tier.
+    pub(crate) fn waits_in_ram(self, record: &AttemptRecord) -> bool {
+        record.parent.is_some() && !self.is_durable && !self.stays
     }
 }
 
@@ -516,12 +527,5 @@ fn check_same(storage: &RankStorage, record: &AttemptRecord) -> Result<()> {
 impl RankStorage {
     fn durable(&self, record: &AttemptRecord) -> Durable {
         Durable::of(record, &self.config, &*self.disk, self.peers.is_some())
-    }
-
-    /// True if the checkpoint that the attempt resumes from has to go to the bucket, as far as it is
-    /// known.
-    pub(crate) fn lacks_in_bucket(&self, stands: ParentDurability) -> bool {
-        let is_source = stands.on_disk || stands.complete_in_bucket || self.config.is_bucket_only();
-        self.bucket.is_some() && is_source && !stands.in_bucket && !stands.stays
     }
 }

@@ -6,7 +6,7 @@
 //! - Shards of this attempt in RAM are copied on to the other tiers, and checked on the way.
 //! - A save reports a level only if this session saw the level, or if it is recorded.
 
-use super::{LocalSession, ResumeState};
+use super::LocalSession;
 use crate::{
     catalog::{
         attempt,
@@ -57,15 +57,14 @@ impl LocalSession {
         let rank = Rank(storage.config.rank);
         attempt::claim(&*storage.disk, &record.attempt, rank, &storage.nonce)?;
         self.set_decisions(decisions);
-        let stands = ParentDurability::of(storage, &record)?;
+        let mut stands = ParentDurability::of(storage, &record)?;
         // Retention may have deleted the parent since, for a checkpoint of this attempt.
         let is_newer =
             |found: &CheckpointListing| found.sealed() && found.key.attempt.is(&record.attempt);
-        let durable = stands.on_disk
-            || stands.complete_in_bucket
-            || (record.parent.is_some() && survey(&[&*storage.disk])?.iter().any(is_newer));
-        let in_ram = record.parent.is_some() && !durable && !stands.stays;
-        let step = record.parent.map(|parent| parent.step);
+        if record.parent.is_some() && !stands.is_durable {
+            stands.is_durable = survey(&[&*storage.disk])?.iter().any(is_newer);
+        }
+        let in_ram = stands.waits_in_ram(&record);
         let ours = |key: &CheckpointKey| {
             key.attempt.is(&record.attempt)
                 || (in_ram && record.parent.is_some_and(|parent| parent.key() == *key))
@@ -73,15 +72,6 @@ impl LocalSession {
         let held =
             storage.pool.holds().into_iter().filter(|key| storage.config.saves() && ours(key));
         let shards = held.filter_map(|key| self.shard_in_ram(key)).collect();
-        let found = ResumeState {
-            parent_waits: in_ram && !storage.config.is_bucket_only(),
-            parent_stays_in_ram: stands.stays && !durable,
-            parent_has_other_savers: stands.is_others,
-            first_for_bucket: step.filter(|_| storage.lacks_in_bucket(stands)),
-            in_bucket: step.filter(|_| stands.in_bucket),
-            shards,
-            is_read: false,
-        };
         if !storage.config.leads() {
             self.find_leader(&record);
         }
@@ -94,11 +84,8 @@ impl LocalSession {
         } else {
             Vec::new()
         };
-        self.run(
-            record.clone(),
-            KnownReplicas { fallback, backlog, ..KnownReplicas::default() },
-            found,
-        )?;
+        let elsewhere = KnownReplicas { fallback, backlog, ..KnownReplicas::default() };
+        self.run(record.clone(), elsewhere, stands, shards, false)?;
         self.lease_bucket(&record)?;
         // The agents that knew the leader may all be gone, because agents are upgraded one after the
         // other.

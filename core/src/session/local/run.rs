@@ -15,7 +15,6 @@ use crate::{
     error::{Error, Result},
     persist::{
         PersistStart, Persister,
-        bucket::BucketTarget,
         context::{Lifecycle, PersistContext},
         earlier::EarlierSteps,
         kept::KeptSteps,
@@ -25,7 +24,10 @@ use crate::{
         timeline::Recorder,
     },
     restore::{deleted, priority::Resuming},
-    session::{context::RankStorage, start::KnownReplicas},
+    session::{
+        context::RankStorage,
+        start::{KnownReplicas, ParentDurability},
+    },
     util::{file_server::FileServer, notify::locked},
 };
 
@@ -35,7 +37,8 @@ pub(super) struct Running {
     pub(super) persister: Arc<Persister>,
     pub(super) threads: Vec<Worker>,
     pub(super) recorder: Option<Arc<Recorder>>,
-    /// See [`ResumeState::parent_stays_in_ram`].
+    /// The checkpoint that the attempt resumed from is durable nowhere, and nobody writes it, because other
+    /// ranks saved it.
     pub(super) parent_stays_in_ram: bool,
 }
 
@@ -68,29 +71,16 @@ impl Worker {
     }
 }
 
-/// What a `Persister` starts with on this node.
-pub(super) struct ResumeState {
-    /// The checkpoint that the attempt resumed from is durable nowhere, and has to go to disk.
-    pub(super) parent_waits: bool,
-    /// That checkpoint is durable nowhere either, but nobody writes it, because other ranks saved it.
-    pub(super) parent_stays_in_ram: bool,
-    pub(super) parent_has_other_savers: bool,
-    /// The step that the attempt resumed from. It is in `first_for_bucket` if the bucket lacks it, and
-    /// in `in_bucket` if the bucket has it.
-    pub(super) first_for_bucket: Option<u64>,
-    pub(super) in_bucket: Option<u64>,
-    pub(super) shards: Vec<Shard>,
-    /// The trainer is about to read the shard that it resumes from.
-    pub(super) is_read: bool,
-}
-
 impl LocalSession {
-    /// Starts the persister of an attempt, and its threads.
+    /// Starts the persister of an attempt, and its threads. `shards` are those in slots. `is_read`: the
+    /// trainer is about to read the shard that it resumes from.
     pub(super) fn run(
         &self,
         record: AttemptRecord,
         elsewhere: KnownReplicas,
-        found: ResumeState,
+        stands: ParentDurability,
+        shards: Vec<Shard>,
+        is_read: bool,
     ) -> Result<Arc<Persister>> {
         let storage = &self.storage;
         // Before the first request for decisions, which tells a relay whether this node will report.
@@ -100,7 +90,6 @@ impl LocalSession {
         let decisions = self.decisions(&record)?;
         deleted::note_records(&storage.config, &record.attempt)?;
         let config = storage.config.in_force(record.retention.as_ref());
-        let bucket = storage.bucket.clone().zip(config.bucket.clone());
         let ledger = SharedLedger::new(ledger::Start {
             config: config.clone().into(),
             parent: record.parent.map(|parent| parent.step),
@@ -127,19 +116,19 @@ impl LocalSession {
             ledger,
             awaited: Default::default(),
             kept: KeptSteps::default(),
-            earlier: EarlierSteps::new(found.parent_has_other_savers),
+            earlier: EarlierSteps::new(stands.is_others),
             sources: storage.sources(),
             extensions: Default::default(),
             waits: Default::default(),
             turns: Default::default(),
             lifecycle: Lifecycle::default(),
-            resuming: Resuming::new(&*storage.clock, found.is_read),
+            resuming: Resuming::new(&*storage.clock, is_read),
         };
-        let first = found.first_for_bucket;
-        let sealed = found.in_bucket;
         let start = PersistStart {
-            shards: found.shards,
-            parent_waits: found.parent_waits,
+            shards,
+            parent_waits: stands.waits_in_ram(&record) && !storage.config.is_bucket_only(),
+            parent_in_bucket: stands.in_bucket,
+            parent_for_bucket: stands.for_bucket,
             backlog: elsewhere.backlog.clone(),
             peers: storage.peers.clone().map(|peers| PeerTarget {
                 peers,
@@ -149,7 +138,6 @@ impl LocalSession {
                 fallback: elsewhere.fallback.clone(),
                 holders: elsewhere.holders.get(&storage.config.rank).cloned().unwrap_or_default(),
             }),
-            bucket: bucket.map(|(tier, settings)| BucketTarget { tier, settings, first, sealed }),
             disk_replicas: storage.disk_replicas.clone(),
         };
         // `Persister::new` reads directories. Call it before `running` is locked, so that a slow
@@ -187,7 +175,7 @@ impl LocalSession {
             persister: persister.clone(),
             threads,
             recorder: Recorder::start(&persister, storage.bucket.clone()),
-            parent_stays_in_ram: found.parent_stays_in_ram,
+            parent_stays_in_ram: stands.stays && !stands.is_durable,
         });
         Ok(persister)
     }
