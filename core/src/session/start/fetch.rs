@@ -137,7 +137,8 @@ pub(super) fn fetch_shard(
                 let found = locator.copies(rank, Place::Parity);
                 tried = match found.and_then(|found| found.reader(&storage.event_log)) {
                     Ok(Some(rebuilt)) => {
-                        rebuild_here(storage, (record, seen), &rebuilt).map(|()| true)
+                        let from = FetchedFrom::Nodes("the parity of its group");
+                        bring_here(storage, (record, seen), &rebuilt, from).map(|()| true)
                     }
                     Ok(None) => tried,
                     Err(e) => Err(e),
@@ -171,52 +172,42 @@ pub(super) fn fetch_shard(
     }
 }
 
-fn rebuild_here(storage: &RankStorage, start: Start<'_>, rebuilt: &ShardReader) -> Result<()> {
-    let bytes = copy_from(storage, start, rebuilt, "the parity of its group")?;
-    add(&storage.event_log.counters.peer_fetched_bytes, bytes);
-    Ok(())
+/// Where a shard is fetched from.
+#[derive(Clone, Copy)]
+pub(super) enum FetchedFrom<'a> {
+    Bucket,
+    /// Other nodes, in words.
+    Nodes(&'a str),
 }
 
-/// Copies a shard that only the bucket has to this node: into a slot if it is this rank's shard, else
+/// Copies a shard from the bucket or from parity to this node: into a slot if it is this rank's shard, else
 /// into a separate file.
 ///
 /// # Errors
-/// The bucket does not answer, the shard is damaged there, or this node has no room for it.
+/// The source does not answer, the shard is damaged there, or this node has no room for it.
 pub(super) fn bring_here(
     storage: &RankStorage,
     start: Start<'_>,
     there: &ShardReader,
+    from: FetchedFrom<'_>,
 ) -> Result<()> {
-    add(
-        &storage.event_log.counters.object_fetched_bytes,
-        copy_from(storage, start, there, "the bucket")?,
-    );
-    Ok(())
-}
-
-/// The same from any `source`. Returns the length of the payload.
-fn copy_from(
-    storage: &RankStorage,
-    start: Start<'_>,
-    there: &ShardReader,
-    source: &str,
-) -> Result<u64> {
     let begun = storage.clock.monotonic();
     let key = &there.key;
-    let payload = &there.manifest().payload;
+    let length = there.manifest().payload.length;
     if there.rank.0 == storage.config.rank {
-        let slot = acquire(storage, start, key, payload.length)?;
-        fill(slot.slot(), &metered(storage, start, &there.payload()))?;
+        let slot = acquire(storage, start, key, length)?;
+        let moved = meter(storage, start, length);
+        let on_block = |_, bytes: &[u8]| {
+            moved(bytes.len() as u64);
+            Ok(())
+        };
+        fill(slot.slot(), &ObservedPayload::new(&there.payload(), on_block))?;
         keep(storage, there.manifest(), there.manifest_bytes(), key, slot)?;
-    } else if publish_copy(storage, start.0, there, &[], &meter(storage, start, payload.length))?
-        == 0
-    {
-        return Ok(0);
+    } else if publish_copy(storage, start.0, there, &[], &meter(storage, start, length))? == 0 {
+        return Ok(());
     }
-
-    let took = storage.clock.monotonic().saturating_sub(begun);
-    report_fetched(storage, key, payload.length, source, took);
-    Ok(payload.length)
+    report_fetched(storage, key, length, from, storage.clock.monotonic().saturating_sub(begun));
+    Ok(())
 }
 
 fn meter<'a>(
@@ -226,18 +217,6 @@ fn meter<'a>(
 ) -> impl Fn(u64) + Sync + 'a {
     let seen = if let KnownLocations::Here(seen) = seen { Some(*seen) } else { None };
     fetch_progress::meter(storage, record, seen, total)
-}
-
-fn metered<'a>(
-    storage: &'a RankStorage,
-    start: Start<'a>,
-    payload: &'a impl Payload,
-) -> impl Payload + 'a {
-    let moved = meter(storage, start, payload.len());
-    ObservedPayload::new(payload, move |_, bytes: &[u8]| {
-        moved(bytes.len() as u64);
-        Ok(())
-    })
 }
 
 /// Writes a payload into a slot, several chunks at a time. The payload checks itself while it is read.
@@ -337,13 +316,20 @@ pub(super) fn keep(
     Ok(())
 }
 
+/// Counts and logs a fetch.
 pub(super) fn report_fetched(
     storage: &RankStorage,
     key: &CheckpointKey,
     bytes: u64,
-    from: &str,
+    from: FetchedFrom<'_>,
     took: Duration,
 ) {
+    let counters = &storage.event_log.counters;
+    let (counter, from) = match from {
+        FetchedFrom::Bucket => (&counters.object_fetched_bytes, "the bucket"),
+        FetchedFrom::Nodes(nodes) => (&counters.peer_fetched_bytes, nodes),
+    };
+    add(counter, bytes);
     let bytes = crate::tier::memory::budget::human(bytes);
     let text = format!("{}: fetched {bytes} from {from} in {:.2} s", key.step, took.as_secs_f64());
     storage.event_log.info("fetched", Some(key.step.0), text);
@@ -392,8 +378,7 @@ fn fetch_now(
         .take()
         .ok_or_else(|| Error::Bug("the fetch of a checkpoint was completed twice".into()))?;
     keep(storage, manifest, bytes, key, filling)?;
-    add(&storage.event_log.counters.peer_fetched_bytes, length);
     let took = storage.clock.monotonic().saturating_sub(begun);
-    report_fetched(storage, key, length, &from.join(" and "), took);
+    report_fetched(storage, key, length, FetchedFrom::Nodes(&from.join(" and ")), took);
     Ok(true)
 }

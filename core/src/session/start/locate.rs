@@ -19,7 +19,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::{
     KnownReplicas,
-    fetch::{KnownLocations, bring_here, fetch_shard},
+    fetch::{FetchedFrom, KnownLocations, bring_here, fetch_shard},
 };
 use crate::{
     catalog::{
@@ -139,7 +139,8 @@ fn find_shard_of(
             && let Ok(there) = &found
         {
             // If the shard turns out to be damaged during this copy, it is lost, and is marked below.
-            found = bring_here(storage, (record, seen), there).and_then(|()| find(&near));
+            found = bring_here(storage, (record, seen), there, FetchedFrom::Bucket)
+                .and_then(|()| find(&near));
         }
     }
     if let Some(e) = fetch_error {

@@ -19,7 +19,10 @@ use std::{
     time::Duration,
 };
 
-use super::{fetch, fetch_progress::rank_meter};
+use super::{
+    fetch::{self, FetchedFrom},
+    fetch_progress::rank_meter,
+};
 use crate::{
     catalog::{attempt::AttemptRecord, survey::has_manifest},
     cluster::{
@@ -32,7 +35,6 @@ use crate::{
     restore::shard::ShardReader,
     session::context::RankStorage,
     tier::{TierKind, memory::slots::SlotGuard, payload::ObservedPayload},
-    util::events::add,
 };
 
 /// A filled slot, its source, and how long that took.
@@ -95,14 +97,11 @@ impl<'scope, 'env> EarlyFetch<'scope, 'env> {
                 let storage = self.storage;
                 let bytes = there.manifest().payload.length;
                 fetch::keep(storage, there.manifest(), there.manifest_bytes(), &there.key, slot)?;
-                let (counter, source) = match there.tiers[0].kind() {
-                    TierKind::Object => {
-                        (&storage.event_log.counters.object_fetched_bytes, "the bucket")
-                    }
-                    _ => (&storage.event_log.counters.peer_fetched_bytes, "other nodes"),
+                let from = match there.tiers[0].kind() {
+                    TierKind::Object => FetchedFrom::Bucket,
+                    _ => FetchedFrom::Nodes("other nodes"),
                 };
-                add(counter, bytes);
-                fetch::report_fetched(storage, &there.key, bytes, source, took);
+                fetch::report_fetched(storage, &there.key, bytes, from, took);
             }
             Ok(_) => {}
             Err(e) => tracing::debug!("the early fetch failed: {}", e.chain()),
