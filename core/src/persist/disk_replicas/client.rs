@@ -14,7 +14,7 @@ use std::{
 
 use super::{
     RunReplicas,
-    message::{self, Progress, Purpose, Reply, Request, Store, Summary},
+    message::{self, Progress, Purpose, Reply, Request, Summary},
 };
 use crate::{
     catalog::commit::TierListing,
@@ -74,8 +74,7 @@ impl Client {
     ) -> Outcome {
         let purpose = if running.is_some() { Purpose::NewStep } else { Purpose::Repair };
         let request = payload_bytes(&run.folder.disk, key, ranks).and_then(|bytes| {
-            let store = Some(Store { key: key.clone(), ranks: ranks.clone(), bytes, purpose });
-            Ok(Request { summary: run.folder.summary()?, running, store, is_one_off: false })
+            Ok(Request::to_store(run.folder.summary()?, running, (key, ranks, bytes), purpose))
         });
         match request {
             Ok(request) => {
@@ -107,7 +106,7 @@ impl Client {
                 preferred.filter(|node| members.alive.contains(*node) && !refused.contains(*node));
             let next = || members.partners(1, &refused).into_iter().next();
             let Some(node) = preferred.map(String::from).or_else(next) else { break };
-            match store_observed(run, &node, request, on_progress) {
+            match store_at(run, &node, request, on_progress) {
                 Ok((outcome, theirs)) => {
                     locked(&self.0).remove(&node);
                     return if outcome == Outcome::Stored {
@@ -171,18 +170,13 @@ impl RunReplicas {
         let off = || Error::invalid("the run has no disk replicas");
         let summary = self.folder.summary()?;
         let running = Some(self.new_steps.running().ok_or_else(off)?);
-        let store = Some(Store {
-            key: key.clone(),
-            ranks: [rank.0].into(),
-            bytes,
-            purpose: Purpose::Repair,
-        });
-        let request = Request { summary, running, store, is_one_off: false };
+        let request =
+            Request::to_store(summary, running, (key, &[rank.0].into(), bytes), Purpose::Repair);
         let on_progress = |_| {
             on_progress();
             Ok(())
         };
-        match store_observed(self, node, &request, &on_progress)? {
+        match store_at(self, node, &request, &on_progress)? {
             (Outcome::Stored, theirs) if theirs.has(key, rank.0) => Ok(()),
             (Outcome::Failed(why), _) => Err(Error::unavailable(why)),
             _ => Err(off()),
@@ -190,16 +184,8 @@ impl RunReplicas {
     }
 }
 
-/// Repeats a request with a [`Store`] until `node` has written the shards. Returns its summary too.
+/// Repeats a request to store shards until `node` has written them. Returns its summary too.
 pub(super) fn store_at(
-    run: &RunReplicas,
-    node: &str,
-    request: &Request,
-) -> Result<(Outcome, Summary)> {
-    store_observed(run, node, request, &|_| Ok(()))
-}
-
-fn store_observed(
     run: &RunReplicas,
     node: &str,
     request: &Request,

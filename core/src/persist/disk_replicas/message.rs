@@ -65,6 +65,19 @@ pub(super) struct Request {
     pub(super) is_one_off: bool,
 }
 
+impl Request {
+    /// Asks for the shards of `ranks`, which have `bytes`. A rescue makes no peers.
+    pub(super) fn to_store(
+        summary: Summary,
+        running: Option<AttemptRef>,
+        (key, ranks, bytes): (&CheckpointKey, &BTreeSet<u32>, u64),
+        purpose: Purpose,
+    ) -> Self {
+        let store = Some(Store { key: key.clone(), ranks: ranks.clone(), bytes, purpose });
+        Self { summary, running, store, is_one_off: purpose == Purpose::Rescue }
+    }
+}
+
 /// Asks the receiver to write these shards to its disk.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Store {

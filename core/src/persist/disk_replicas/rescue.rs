@@ -19,7 +19,7 @@ use super::{
     RunReplicas,
     client::{Outcome, store_at},
     holder::write_shard,
-    message::{Purpose, Request, Store, Summary},
+    message::{Purpose, Request, Summary},
 };
 use crate::{
     catalog::{
@@ -179,14 +179,8 @@ fn ask_all(
     summary: &Summary,
 ) -> Vec<Result<bool>> {
     parallel_map(NODES_AT_ONCE, writers, |(node, ranks)| {
-        let store = Some(Store {
-            key: key.clone(),
-            ranks: ranks.clone(),
-            bytes: 0,
-            purpose: Purpose::Rescue,
-        });
-        let request = Request { summary: summary.clone(), store, is_one_off: true, running: None };
-        let why = match store_at(run, node, &request) {
+        let request = Request::to_store(summary.clone(), None, (key, ranks, 0), Purpose::Rescue);
+        let why = match store_at(run, node, &request, &|_| Ok(())) {
             Ok((Outcome::Failed(why), _)) => why,
             Ok((_, theirs)) => return Ok(theirs.non_finite.contains(key)),
             Err(e) => e.chain(),

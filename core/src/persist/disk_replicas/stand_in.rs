@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use super::{
     RunReplicas,
     client::{Outcome, exchange},
-    message::{Purpose, Request, Store, Summary},
+    message::{Purpose, Request, Summary},
 };
 use crate::{
     catalog::{attempt::Attempts, disk_replicas::Rules, retention},
@@ -44,18 +44,10 @@ impl StandIn {
         let attempts = Attempts::load(&[&*context.ram, &*context.disk])?;
         let mut summary = Summary { saved_in: rules.attempt, rules, ..Summary::of(&attempts) };
         summary.pins.observe(&retention::pins(&*context.disk).unwrap_or_default());
-        let request = Request {
-            summary: summary.clone(),
-            running: Some(context.record.attempt),
-            // Unlike a replica of a new step, the only copy takes whatever room is left.
-            store: Some(Store {
-                key: key.clone(),
-                ranks: ranks.clone(),
-                bytes,
-                purpose: Purpose::Repair,
-            }),
-            is_one_off: false,
-        };
+        let running = Some(context.record.attempt);
+        // Unlike a replica of a new step, the only copy takes whatever room is left.
+        let request =
+            Request::to_store(summary.clone(), running, (&key, &ranks, bytes), Purpose::Repair);
         let summary = run.set_summary_in_memory(summary);
         match run.client.send(run, &request, preferred, on_progress) {
             Ok((node, theirs)) if ranks.iter().all(|rank| theirs.has(&key, *rank)) => {

@@ -10,11 +10,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tierkeep_proto::peer::{self as wire, request::Ask};
-
 use super::PeerLane;
 use crate::{
-    cluster::{batch::BatchWait, parity::build::Group, send::PeerReceipt, wire_key},
+    cluster::{parity::build::Group, send::PeerReceipt},
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::Rank,
@@ -86,17 +84,8 @@ impl PeerLane {
             let mut nodes: BTreeSet<String> = context.last_seen_on(rank).into_iter().collect();
             nodes.extend(adopted.remove(&rank).into_iter().flatten().map(|receipt| receipt.node));
             nodes.extend(partners.iter().cloned().chain([self.peers.network.me()]));
-            let keep = vec![wire_key(key)];
-            let attempt = context.record.attempt.number;
-            let release = Ask::Release(wire::Release { rank: rank.0, keep, attempt });
             for node in nodes {
-                let released = self.peers.ask_batched(
-                    &node,
-                    "release".into(),
-                    BatchWait::NONE,
-                    release.clone(),
-                );
-                if let Err(e) = released {
+                if let Err(e) = self.release_on(&node, rank.0, key) {
                     tracing::debug!("{node} keeps its replicas of {rank}: {}", e.chain());
                 }
             }

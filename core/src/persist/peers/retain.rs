@@ -23,6 +23,7 @@ use crate::{
         send::{PeerReceipt, TOGETHER_WITHIN},
         wire_key,
     },
+    error::Result,
     format::paths::CheckpointKey,
     persist::plan::slots::Want,
     util::notify::locked,
@@ -97,19 +98,20 @@ impl PeerLane {
         };
         let members = self.peers.members();
         for node in before.into_iter().filter(|node| members.alive.contains(node)) {
-            let release = wire::Release {
-                rank: self.context.config.rank,
-                keep: vec![wire_key(key)],
-                attempt: self.context.record.attempt.number,
-            };
-            let ask = Ask::Release(release);
-            let answer = self.peers.ask_batched(&node, "release".into(), BatchWait::NONE, ask);
+            let answer = self.release_on(&node, self.context.config.rank, key);
             // A node frees nothing if it does not answer, or has the resumed step from an earlier start.
             // It is asked again after the next step.
             if answer.is_ok() && self.context.is_own(key) {
                 locked(&self.state).holders.remove(&node);
             }
         }
+    }
+
+    /// Asks `node` to free its replicas of `rank` that are older than `key`.
+    pub(super) fn release_on(&self, node: &str, rank: u32, key: &CheckpointKey) -> Result<()> {
+        let attempt = self.context.record.attempt.number;
+        let ask = Ask::Release(wire::Release { rank, keep: vec![wire_key(key)], attempt });
+        self.peers.ask_batched(node, "release".into(), BatchWait::NONE, ask).map(drop)
     }
 
     /// The steps of the backlog that have yet to be copied from RAM.
