@@ -201,7 +201,12 @@ pub(crate) fn listing_for(tier: &dyn Tier, key: &CheckpointKey, rank: Rank) -> R
 /// # Errors
 /// The tier did not answer.
 pub(crate) fn has_manifest(tier: &dyn Tier, key: &CheckpointKey, rank: Rank) -> Result<bool> {
-    match tier.open(&key.manifest(rank)) {
+    exists(tier, &key.manifest(rank))
+}
+
+/// Asks for a file by name, without reading it.
+pub(crate) fn exists(tier: &dyn Tier, name: &str) -> Result<bool> {
+    match tier.open(name) {
         Err(e) if e.is_not_found() => Ok(false),
         opened => opened.map(|_| true),
     }

@@ -16,7 +16,7 @@ use crate::{
         attempt::{self, AttemptRecord},
         commit::{Gathered, gather},
         resume::Target,
-        survey::has_manifest,
+        survey::{exists, has_manifest},
     },
     error::{Error, Result},
     format::{
@@ -146,14 +146,6 @@ pub(crate) fn check_fence(tier: &dyn Tier, own: AttemptRef) -> Result<()> {
     match newest.max(next).filter(|number| *number > own.number) {
         Some(number) => fenced(format!("a newer start of this run has begun (attempt {number})")),
         None => Ok(()),
-    }
-}
-
-/// Asks for a file by name, without reading it.
-pub(super) fn exists(tier: &dyn Tier, name: &str) -> Result<bool> {
-    match tier.open(name) {
-        Err(e) if e.is_not_found() => Ok(false),
-        opened => opened.map(|_| true),
     }
 }
 

@@ -12,12 +12,13 @@ use std::{sync::Mutex, time::Duration};
 
 use super::{
     BucketLane, DiskLane, Persister,
-    finish::{Finish, assign, check_fence, exists},
+    finish::{Finish, assign, check_fence},
     ledger::Event,
     outcome::Outcome,
     save::Level,
 };
 use crate::{
+    catalog::survey::exists,
     error::{Error, Result},
     format::paths::SEAL,
     ids::Rank,

@@ -587,15 +587,12 @@ impl PeerLane {
         let key = self.context.key_of(step);
         self.keep_roster(); // Some ranks may not have joined before.
         self.mark_complete(&key);
-        if let Some(shard) = self.shards.get(step) {
-            self.context.outcomes().set(&shard.save, Level::Peer, Outcome::Reached);
-        }
+        self.shards.set_outcome(step, Level::Peer, Outcome::Reached);
         let older = {
             let mut state = locked(&self.state);
             state.now.take_if(|now| now.step == step);
             (state.trouble, state.refusal) = (false, None);
-            let parent = self.context.record.parent.map(|parent| parent.key());
-            let before = self.complete().or(parent);
+            let before = self.protected();
             self.context.apply(Event::Arrived(Level::Peer, step));
             // If an older step was still kept, it remains the one to keep: every holder was asked to keep it
             // until now.
@@ -643,13 +640,7 @@ impl PeerLane {
             add(&self.context.event_log.counters.peer_failed, 1);
             self.failures.report(&self.context.event_log, "peers_failed", Some(step), &error);
         }
-        if let Some(shard) = self.shards.get(step) {
-            self.context.outcomes().set(
-                &shard.save,
-                Level::Peer,
-                Outcome::Failed(why.text.clone()),
-            );
-        }
+        self.shards.set_outcome(step, Level::Peer, Outcome::Failed(why.text.clone()));
         self.context.notifier.notify();
     }
 }

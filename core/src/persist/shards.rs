@@ -144,6 +144,13 @@ impl RamShards {
         }
     }
 
+    /// Reports an outcome to the save of `step`, if a slot still has its shard.
+    pub(super) fn set_outcome(&self, step: u64, level: Level, outcome: Outcome<'_>) {
+        if let Some(shard) = self.get(step) {
+            self.context.outcomes().set(&shard.save, level, outcome);
+        }
+    }
+
     /// Notes that all ranks have their shards of `step` in RAM.
     pub(super) fn set_complete(&self, state: &mut ShardState, step: u64) {
         let Some(shard) = state.shards.get_mut(&step) else { return };

@@ -86,9 +86,7 @@ impl DiskLane {
         locked(&self.state).now.take_if(|now| now.step == step);
         let text = format!("step {step} is in RAM only: {why}");
         self.context.event_log.warn("in_ram_only", Some(step), text);
-        if let Some(shard) = self.shards.get(step) {
-            self.context.outcomes().set(&shard.save, Level::Disk, Outcome::Skipped(why.into()));
-        }
+        self.shards.set_outcome(step, Level::Disk, Outcome::Skipped(why.into()));
         self.context.notifier.notify();
     }
 

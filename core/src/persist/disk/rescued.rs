@@ -23,9 +23,7 @@ impl DiskLane {
             && self.has_seal(&key)?;
         if is_rescued {
             locked(&self.state).rescued = Some(step);
-            if let Some(shard) = self.shards.get(step) {
-                self.context.outcomes().set(&shard.save, Level::Disk, Outcome::Reached);
-            }
+            self.shards.set_outcome(step, Level::Disk, Outcome::Reached);
         }
         Ok(is_rescued)
     }
