@@ -11,7 +11,7 @@
 use std::{sync::Mutex, time::Duration};
 
 use super::{
-    BucketLane, DiskLane, Persister,
+    Persister,
     finish::{Finish, assign, check_fence},
     ledger::Event,
     outcome::Outcome,
@@ -67,20 +67,17 @@ impl Rescue {
     }
 }
 
-impl DiskLane {
-    pub(super) fn rescue_stage(&self) -> RescueStage {
-        locked(&self.rescue).stage
-    }
-}
-
-impl BucketLane {
-    /// The step that got to the bucket without the ranks of a lost node.
-    pub(super) fn rescued(&self) -> Option<u64> {
-        if let RescueStage::Sealed(step) = locked(&self.rescue).stage { Some(step) } else { None }
-    }
-}
-
 impl Persister {
+    /// How far this rank is with the last step of a lost node, on a shared folder.
+    pub(crate) fn rescue_stage(&self) -> RescueStage {
+        locked(&self.disk.rescue).stage
+    }
+
+    /// Whether `step` got to the bucket without the ranks of a lost node.
+    pub(super) fn is_rescued_to_bucket(&self, step: u64) -> bool {
+        self.bucket.iter().any(|it| locked(&it.rescue).stage == RescueStage::Sealed(step))
+    }
+
     /// Takes this rank's part in a shared folder. A failure here fails no other step.
     pub(super) fn write_for_lost_ranks(&self) -> bool {
         let before = self.rescue_stage();

@@ -8,7 +8,7 @@ use crate::{
     format::paths::CheckpointKey,
     ids::AttemptRef,
     persist::{
-        Capacity, RescueStage,
+        Capacity,
         save::{Level, Save},
     },
 };
@@ -42,7 +42,7 @@ impl Persister {
         let Some(step) = self.shards.lock().shards.keys().next_back().copied() else {
             return false;
         };
-        let in_bucket = self.bucket.as_ref().and_then(|bucket| bucket.rescued()) == Some(step);
+        let in_bucket = self.is_rescued_to_bucket(step);
         let is_due = || self.context.ask(|plan| plan.is_due_for_bucket(step));
         (in_bucket || (self.disk.rescued() == Some(step) && !is_due()))
             && self.peers.as_ref().is_some_and(|peers| peers.lost_node().is_some())
@@ -106,11 +106,6 @@ impl Persister {
     /// The newest step in RAM, if the agents have sealed it on their disks without the ranks of a lost node.
     pub(crate) fn rescued(&self) -> Option<u64> {
         self.newest().map(|key| key.step.0).filter(|step| self.disk.rescued() == Some(*step))
-    }
-
-    /// How far this rank is with the last step of a lost node, on a shared folder.
-    pub(crate) fn rescue_stage(&self) -> RescueStage {
-        self.disk.rescue_stage()
     }
 
     /// A node of the job whose agent is gone.

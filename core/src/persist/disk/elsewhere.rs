@@ -40,11 +40,11 @@ impl DiskLane {
     pub(super) fn add_remote_steps(&self, best: &KeepBest, facts: &mut Facts<'_>) -> Result<()> {
         let context = &self.context;
         let may_have_some = context.record.parent.is_some() && !context.is_bucket_only();
-        let (Some(peers), true) = (&self.peers, may_have_some) else { return Ok(()) };
+        let (Some(peers), true) = (&context.sources.peers, may_have_some) else { return Ok(()) };
         let known = locked(&self.state).elsewhere.clone();
         let remote = match known {
             Some(known) => known,
-            None => RemoteSteps::find(context, peers.agents(), facts.found, best)?.into(),
+            None => RemoteSteps::find(context, peers, facts.found, best)?.into(),
         };
         for (key, score) in &remote.scores {
             // This rank may have evaluated the resumed checkpoint since.

@@ -1,7 +1,7 @@
 //! What the disk lane asks about replicas in RAM, because their holder writes the disk replica from there.
 
 use super::PeerLane;
-use crate::{cluster::Peers, util::notify::locked};
+use crate::util::notify::locked;
 
 impl PeerLane {
     /// Whether another node will soon have this rank's shard of `step` in RAM. `may_be_chosen`: the leader
@@ -16,10 +16,6 @@ impl PeerLane {
             None => may_be_chosen && self.chosen() < Some(step),
         };
         is_next && !state.trouble && !state.has_parity
-    }
-
-    pub(in crate::persist) fn agents(&self) -> &Peers {
-        &self.peers
     }
 
     /// A node that holds the shard that was sent last.
