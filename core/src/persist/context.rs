@@ -303,6 +303,12 @@ impl PersistContext {
         self.config.is_bucket_only()
     }
 
+    /// Whether this rank keeps the records on its disk and deletes there. With agents, each node may have a
+    /// disk of its own. Otherwise the leader does that for all.
+    pub(super) fn manages_disk(&self) -> bool {
+        self.config.leads() || self.decisions.is_spread()
+    }
+
     /// Called when a save asks for the slot of a kept step; true while the save has to wait.
     pub(super) fn holds_slot(&self, step: u64) -> bool {
         self.counted(self.kept.asked_for(step, self.clock.monotonic())) < self.config.slot_wait / 2

@@ -99,7 +99,7 @@ impl DiskLane {
                 config.home().display()
             );
             context.event_log.error("disk_copy_gone", None, text);
-        } else if noticed_at < Some(step) && (config.leads() || context.decisions.is_spread()) {
+        } else if noticed_at < Some(step) && context.manages_disk() {
             let ram = [&*context.ram];
             attempt::keep_missing(&Attempts::load(&ram)?, &ram, &*context.disk)?;
             attempt::join(&*context.disk, &context.record.attempt)?;

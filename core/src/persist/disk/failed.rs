@@ -49,7 +49,7 @@ impl DiskLane {
         {
             tracing::debug!("could not delete older coordination records: {}", e.chain());
         }
-        if self.context.config.leads() || self.context.decisions.is_spread() {
+        if self.context.manages_disk() {
             self.retain();
         }
     }

@@ -32,9 +32,7 @@ impl DiskLane {
     pub(in crate::persist) fn join(&self) -> Result<bool> {
         self.replica.iter().for_each(DiskReplica::start);
         self.sync_start()?;
-        let config = &self.context.config;
-        let decisions = &self.context.decisions;
-        if !(config.leads() || decisions.is_spread()) || locked(&self.state).joined {
+        if !self.context.manages_disk() || locked(&self.state).joined {
             return Ok(false);
         }
         let has_sealed = self.sealed().is_some_and(|step| !self.context.is_earlier(step));

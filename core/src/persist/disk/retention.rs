@@ -265,7 +265,7 @@ impl DiskLane {
 
     /// Deletes what failed steps before `step` left on disk, because `step` needs the space.
     pub(super) fn make_room(&self, step: u64) {
-        let collects = self.context.config.leads() || self.context.decisions.is_spread();
+        let collects = self.context.manages_disk();
         let mut state = locked(&self.state);
         let has_older = self.failed_steps().first().is_some_and(|oldest| *oldest < step);
         if collects
