@@ -24,6 +24,7 @@ from torch import nn
 
 import tierkeep
 from tierkeep._job.job import Job
+from tierkeep._restore._request import Request
 from tierkeep.accelerate import Keeper
 from tierkeep.accelerate._common import RankState
 from tierkeep.accelerate._keeper import _Count
@@ -413,7 +414,7 @@ def test_state_saved_by_rank_0_is_fetched_from_its_node(run: Path, world: int) -
         held = RankState(
             ckpt, Job(ckpt), {"model": nn.Linear(2, 2)}, {"own": torch.full((2,), ckpt.rank)}
         )
-        assert held.fill(held.job.find()) is None
+        assert held.fill(held.job.find(), Request()) is None
         torch.nn.init.constant_(held.big["model"].weight, 5)
         ckpt.save(1, held.saved)
     for ckpt in job:
@@ -423,7 +424,7 @@ def test_state_saved_by_rank_0_is_fetched_from_its_node(run: Path, world: int) -
         held = RankState(ckpt, Job(ckpt), {"model": nn.Linear(2, 2)}, {"own": torch.full((2,), 9)})
         if ckpt.rank == 1:
             held.job.reader = lambda: SimpleNamespace(choose_for=unreachable)
-        found = held.fill(held.job.find())
+        found = held.fill(held.job.find(), Request())
         assert found is not None and found.step == 1
         assert (held.big["model"].weight == 5).all()
         assert held.rest["own"].tolist() == [ckpt.rank if world == 2 else 0] * 2

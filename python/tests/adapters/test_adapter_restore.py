@@ -8,6 +8,7 @@ import torch
 
 import tierkeep
 from tierkeep._job.job import Job
+from tierkeep._restore._request import Request
 from tierkeep.accelerate._common import RankState, named
 
 
@@ -21,7 +22,7 @@ def job(run, world, lr=0.1, exclude=None):
         optimizer = torch.optim.SGD(model.parameters(), lr)
         rest = {"rng": tierkeep.Rng(), "books": {"id": uuid.uuid4().hex}}
         held = RankState(ckpt, Job(ckpt), named([model], [optimizer], None), rest, ["books"])
-        if held.fill(held.job.find(), exclude) is None:
+        if held.fill(held.job.find(), Request(exclude=exclude)) is None:
             ckpt.save(1, held.saved)
         results.append((torch.rand(1).item(), optimizer.param_groups[0]["lr"]))
     for ckpt in ranks:
@@ -56,7 +57,7 @@ def test_all_ranks_apply_a_new_schedule_to_the_optimizer_that_the_first_has_save
             held = RankState(
                 ckpt, Job(ckpt), named([model], [optimizer], None), {"scheduler": scheduler}
             )
-            found = held.fill(held.job.find(), **how)
+            found = held.fill(held.job.find(), Request(**how))
             optimizer.step()
             scheduler.step()
             ckpt.save(found.step + 1 if found else 1, held.saved)
