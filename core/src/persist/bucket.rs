@@ -244,6 +244,7 @@ impl BucketLane {
                 return Ok(true);
             }
         }
+        let _shards = self.shards.lock(); // As `slot_reuse` requires.
         let mut state = locked(&self.state);
         self.context.apply(Event::Began(Level::Object, step));
         state.chosen_at = Some(self.context.clock.monotonic());

@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! - The facts that free a slot are gathered under the same lock of the shards that removes its shard. So no
-//!   lane chooses the step in between.
+//! - The facts that free a slot are gathered under the same lock of the shards that removes its shard. Every
+//!   lane begins its rounds under that lock, so its view and the ledger show the same round.
 //! - No directory is read while the list of shards is locked.
 
 use std::sync::MutexGuard;
