@@ -17,13 +17,10 @@ which does not depend on the tier that is away.
 
 from __future__ import annotations
 
-import collections
 import functools
-import threading
 import time
-from collections.abc import Callable
 
-from tierkeep._cluster.ranks.entries import SharedEntries
+from tierkeep._cluster.ranks.entries import Requests, SharedEntries
 from tierkeep._run._session import Session
 from tierkeep._tierkeep import Save
 
@@ -42,14 +39,14 @@ class Watch:
         self._entries = entries
         self._seen_at: float | None = None
         self._report: str | None = None
-        self._reader: threading.Thread | None = None
+        self._reads = Requests()
 
     def why_skipped(self) -> str | None:
         """The reason for the wait's error, or None if the wait continues."""
         if not self.is_on:
             return None
-        if self._reader is None or not self._reader.is_alive():
-            self._reader = _start(self._read)
+        if self._reads.are_done():
+            self._reads.add(self._read)
         report = self._report
         if report is None:
             self._seen_at = None
@@ -73,10 +70,8 @@ class Skips:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._lock = threading.Lock()
-        # One thread at a time sends these, in order. Only that thread changes the entries.
-        self._requests: collections.deque[Callable[[], object]] = collections.deque()
-        self._is_sending = False
+        # Only their thread changes the entries.
+        self._requests = Requests()
         self._entries = SharedEntries(session.rank, session.world_size)
         # That of the newest save that could be skipped.
         self._watch: Watch | None = None
@@ -87,7 +82,7 @@ class Skips:
         if watch is None or watch.key != self._key(step):
             return
         watch.is_on = False
-        self._send(functools.partial(self._entries.withdraw, watch.key))
+        self._requests.add(functools.partial(self._entries.withdraw, watch.key))
 
     def after_save(self, save: Save, *, may_skip: bool) -> Watch | None:
         """Reports a skip of `save`. Otherwise returns what its waits use to notice one."""
@@ -101,7 +96,7 @@ class Skips:
         now = save.progress()
         if now.skipped:
             text = f"rank {session.rank} has skipped it ({now.skipped})"
-            self._send(functools.partial(self._entries.post, key, text))
+            self._requests.add(functools.partial(self._entries.post, key, text))
         if now.skipped or now.error:
             return None
         session.handle.watch_skips(save, self._watch.why_skipped)
@@ -109,27 +104,3 @@ class Skips:
 
     def _key(self, step: int) -> str:
         return f"tierkeep/{self._session.handle.attempt_name()}/skipped-{step}"
-
-    def _send(self, request: Callable[[], object]) -> None:
-        with self._lock:
-            self._requests.append(request)
-            if not self._is_sending:
-                self._is_sending = _start(self._send_all) is not None
-
-    def _send_all(self) -> None:
-        while True:
-            with self._lock:
-                if not self._requests:
-                    self._is_sending = False
-                    return
-                request = self._requests.popleft()
-            request()
-
-
-def _start(work: Callable[[], None]) -> threading.Thread | None:
-    thread = threading.Thread(target=work, name="tierkeep-skips", daemon=True)
-    try:
-        thread.start()
-    except RuntimeError:  # The interpreter is ending and starts no thread.
-        return None
-    return thread

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import threading
+from collections.abc import Callable
 
 from tierkeep._cluster.ranks.store import Store, store_of
 
@@ -60,3 +62,37 @@ class SharedEntries:
 
     def _store(self) -> Store | None:
         return self._held or store_of(self._rank, self._size)
+
+
+class Requests:
+    """Runs requests to the store in the background and in order, because a request has no time
+    limit, and an outage may have cut the store's host off.
+    """
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        # The first one is running.
+        self._requests: collections.deque[Callable[[], object]] = collections.deque()
+
+    def add(self, request: Callable[[], object]) -> None:
+        """Drops `request` if the interpreter is ending, and starts no thread."""
+        with self._changed, contextlib.suppress(RuntimeError):
+            if not self._requests:
+                threading.Thread(target=self._run, name="tierkeep-store", daemon=True).start()
+            self._requests.append(request)
+
+    def are_done(self, within: float = 0.0) -> bool:
+        """Waits for so many seconds at most."""
+        with self._changed:
+            return self._changed.wait_for(lambda: not self._requests, within)
+
+    def _run(self) -> None:
+        while True:
+            with self._changed:
+                request = self._requests[0]
+            request()
+            with self._changed:
+                self._requests.popleft()
+                if not self._requests:
+                    self._changed.notify_all()
+                    return
