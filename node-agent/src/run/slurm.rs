@@ -30,6 +30,8 @@ const MARGIN: Duration = Duration::from_secs(30);
 const FIRST_TASK_WITHIN: Duration = Duration::from_secs(300);
 /// How long the job's other steps may hold up a requeue, however much time the job has left.
 const OTHER_STEPS_WITHIN: Duration = Duration::from_secs(1800);
+/// How long `squeue` is repeated. The controller is busiest when it preempts many jobs at once.
+const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_secs(1);
 /// The time limit by which a step shows the others that it has stopped and waits for them. The steps may
 /// share no folder, and Slurm lets a user set nothing else on a running step.
@@ -102,7 +104,7 @@ impl SlurmJob {
                 // With `--kill-on-bad-exit`, this task's exit would end the first one too early.
                 child::end_at_next_stop();
                 SystemClock.pause(FIRST_TASK_WITHIN);
-                while others.left(&SystemClock).is_some() && !self.busy_steps().is_empty() {
+                while self.waits_for_other_steps(&others) {
                     SystemClock.pause(FIRST_TASK_WITHIN);
                 }
             }
@@ -112,7 +114,7 @@ impl SlurmJob {
     }
 
     fn requeue_after_other_steps(&self, deadline: &Deadline) {
-        let busy = self.busy_steps();
+        let busy = self.busy_steps().unwrap_or_else(|e| vec![e.why()]);
         if !busy.is_empty() {
             info(format_args!("the requeue waits for the job's other steps: {}", busy.join(", ")));
             // The id of an array's task is not accepted here.
@@ -120,7 +122,7 @@ impl SlurmJob {
             let step = format!("StepId={job}.{}", self.step);
             // After a failure, the steps wait for each other until the job's time is up.
             let _ = output("scontrol", &["update", &step, &format!("TimeLimit={STOPPED}")]);
-            while deadline.left(&SystemClock).is_some() && !self.busy_steps().is_empty() {
+            while self.waits_for_other_steps(deadline) {
                 match self.state() {
                     Ok(None) => return,
                     Ok(Some(Running { time_left: Some(left), .. })) if left <= MARGIN => break,
@@ -131,17 +133,20 @@ impl SlurmJob {
         self.requeue();
     }
 
+    fn waits_for_other_steps(&self, deadline: &Deadline) -> bool {
+        deadline.left(&SystemClock).is_some() && !self.busy_steps().is_ok_and(|it| it.is_empty())
+    }
+
     /// The other steps of the job that may still be saving.
-    fn busy_steps(&self) -> Vec<String> {
-        let words = ["--noheader", "--steps", "--jobs", &self.id, "--format=%i %l"];
+    fn busy_steps(&self) -> Result<Vec<String>> {
         let is_busy = |(id, limit): &(&str, &str)| {
             // The batch script is a step without a number.
             let step = id.rsplit('.').next().and_then(|step| step.parse::<u32>().ok());
             step.is_some_and(|step| step != self.step) && limit.trim() != STOPPED
         };
-        let steps = output("squeue", &words).unwrap_or_default();
+        let steps = self.squeue(&["--steps", "--format=%i %l"])?;
         let steps = steps.lines().filter_map(|line| line.trim().split_once(' '));
-        steps.filter(is_busy).map(|(id, _)| id.into()).collect()
+        Ok(steps.filter(is_busy).map(|(id, _)| id.into()).collect())
     }
 
     fn requeue(&self) {
@@ -164,8 +169,22 @@ impl SlurmJob {
 
     fn state(&self) -> Result<Option<Running>> {
         let fields = "--Format=State:40,BatchFlag,Requeue,EndTime:40,PreemptTime:40";
-        let line = output("squeue", &["--noheader", "--jobs", &self.id, fields])?;
+        let line = self.squeue(&[fields])?;
         Ok(Running::parse(&line, Duration::from_millis(SystemClock.unix_ms())))
+    }
+
+    fn squeue(&self, options: &[&str]) -> Result<String> {
+        let words = [&["--noheader"], options, &["--jobs", &self.id]].concat();
+        let deadline = Deadline::after(&SystemClock, ANSWER_WITHIN);
+        loop {
+            let answer = output("squeue", &words);
+            // A container may have no working `squeue` at all.
+            let is_final = answer.is_ok() || output("squeue", &["--version"]).is_err();
+            if is_final || deadline.left(&SystemClock).is_none() {
+                return answer;
+            }
+            SystemClock.pause(LOOK);
+        }
     }
 }
 

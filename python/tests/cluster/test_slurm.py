@@ -186,13 +186,30 @@ wait
 """
 
 
-@pytest.mark.parametrize("event", ["warning", "preemption"])
+#: Each kind of request fails twice in each step, as it does while the controller is overloaded.
+BUSY_SQUEUE = """\
+#!/bin/sh
+calls="$(dirname "$0")/calls-$SLURM_STEP_ID$2"
+echo >> "$calls"
+[ "$1" = --version ] || [ "$(wc -l < "$calls")" -gt 2 ] && exec {squeue} "$@"
+echo "Socket timed out on send/recv operation" >&2
+exit 1
+"""
+
+
+@pytest.mark.parametrize("event", ["warning", "warning with a busy controller", "preemption"])
 def test_requeue_waits_for_the_other_steps_of_the_job(
     slurm: Slurm, tmp_path: Path, event: str
 ) -> None:
-    job = slurm.submit(script(tmp_path, PARALLEL_STEPS, tmp_path / "run"), "--partition=low")
+    text = PARALLEL_STEPS
+    if "busy" in event:
+        wrapper = tmp_path / "squeue"
+        wrapper.write_text(BUSY_SQUEUE.format(squeue=shutil.which("squeue")))
+        wrapper.chmod(0o755)
+        text = text.replace("srun", f"export PATH={tmp_path}:$PATH\nsrun", 1)
+    job = slurm.submit(script(tmp_path, text, tmp_path / "run"), "--partition=low")
     slurm.until(lambda: job.output().count("rank 0 at 100\n") == 2, "both steps are training")
-    if event == "warning":
+    if "warning" in event:
         slurm.ask("scancel", "--signal=USR1", job.number)
     else:
         preempt(slurm)
