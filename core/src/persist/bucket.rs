@@ -146,14 +146,11 @@ impl BucketLane {
         if !self.context.is_bucket_only() {
             let _ = self.read_records(); // After an error, the first upload tries again.
         }
-        self.with_collector(|collect| {
             self.context.run(Thread::Bucket, report, || {
-                collect();
                 before_turn();
                 let has_moved = self.turn()?;
                 Ok(Turn::after(has_moved, locked(&self.state).now.is_some()))
-            });
-        });
+});
     }
 
     fn turn(&self) -> Result<bool> {
@@ -212,7 +209,7 @@ impl BucketLane {
         let ledger = self.context.ledger();
         let since = state.since_choice(self.context.clock.monotonic());
         state.now.is_some()
-            || ledger.uploads.collect_after.is_some()
+            || (ledger.uploads.collect_after.is_some() && !self.context.lifecycle.is_stopped())
             || ledger.plan().is_time_to_upload(since)
     }
 

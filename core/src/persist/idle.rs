@@ -1,6 +1,6 @@
 //! Finds out whether the threads of a `Persister` have work left, for `checkpointer::idle`.
 
-use super::{Persister, turns::Thread};
+use super::Persister;
 
 impl Persister {
     /// Describes a copy that has not ended, or a thread that has not confirmed that it is idle.
@@ -19,7 +19,7 @@ impl Persister {
         }
         for thread in self.threads() {
             if *woken_at != Some(context.turns.idle_at(thread)) {
-                return Some(format!("the thread that {} is busy", thread.work()));
+                return Some(format!("the thread {} is busy", thread.name()));
             }
         }
         if *woken_at != Some(current()) {
@@ -51,24 +51,5 @@ impl Persister {
             return Some("an upload or a deletion in the bucket has not ended".into());
         }
         Some("a step has not reached all its tiers".into())
-    }
-
-    /// The threads that this rank has, including those that have not started yet.
-    fn threads(&self) -> Vec<Thread> {
-        let config = &self.context.config;
-        let mut threads = vec![Thread::Steps];
-        if config.saves() {
-            threads.push(Thread::Disk);
-        }
-        if self.peers.as_ref().is_some_and(|peers| peers.replicas() > 0) {
-            threads.push(Thread::Peers);
-        }
-        if self.bucket.is_some() {
-            threads.push(Thread::Bucket);
-        }
-        if self.bucket.is_some() && config.leads() {
-            threads.push(Thread::Collector);
-        }
-        threads
     }
 }

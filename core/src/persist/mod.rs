@@ -63,7 +63,7 @@ pub(crate) mod slot_wait;
 pub(crate) mod stale_slots;
 mod status;
 pub(crate) mod timeline;
-mod turns;
+pub(crate) mod turns;
 mod waits;
 
 use std::sync::{Arc, Mutex};
@@ -279,42 +279,45 @@ impl Persister {
         self.shards.set_complete(&mut self.shards.lock(), step);
     }
 
-    /// The main thread's loop. It returns after this `Persister` was stopped.
-    pub(crate) fn run(&self) {
+    /// The threads that this rank needs.
+    pub(crate) fn threads(&self) -> Vec<Thread> {
+        let config = &self.context.config;
+        let leads_uploads = self.bucket.is_some() && config.leads();
+        let threads = [
+            (Thread::Steps, true),
+            (Thread::Disk, config.saves()),
+            (Thread::Peers, self.peers.as_ref().is_some_and(|peers| peers.replicas() > 0)),
+            (Thread::Bucket, self.bucket.is_some()),
+            (Thread::Collector, leads_uploads),
+            (Thread::Scrub, leads_uploads && config.bucket.iter().any(|it| it.scrub.is_some())),
+        ];
+        threads.into_iter().filter_map(|(thread, is_needed)| is_needed.then_some(thread)).collect()
+    }
+
+    /// The loop of `thread`. It returns after this `Persister` was stopped.
+    pub(crate) fn run(&self, thread: Thread) {
         let report = |text| self.disk.report_failure(None, text);
-        self.context.run(Thread::Steps, report, || {
-            self.shards.record_failed();
-            self.watch_heartbeats();
-            self.main_turn()
-        });
-        self.shards.record_failed();
-    }
-
-    /// The loop of the thread that writes to disk. A rank that does not save has none.
-    pub(crate) fn run_to_disk(&self) {
-        let report = |text| self.disk.report_failure(None, text);
-        self.context.run(Thread::Disk, report, || {
-            let has_moved = self.disk_turn()?;
-            Ok(Turn::after(has_moved, !self.context.config.is_lone() && self.is_busy()))
-        });
-    }
-
-    /// The loop of the thread that sends replicas to other nodes.
-    pub(crate) fn run_to_peers(&self) {
-        self.peers.iter().for_each(|peers| peers.run());
-    }
-
-    /// The loop of the thread that uploads to the bucket.
-    pub(crate) fn run_to_bucket(&self) {
-        self.bucket.iter().for_each(|bucket| bucket.run(|| self.upload_for_lost_ranks()));
-    }
-
-    /// The loop of the thread that checks the shards in the bucket.
-    pub(crate) fn run_scrub(&self) {
-        self.bucket.iter().for_each(|bucket| bucket.run_scrub());
+        match thread {
+            Thread::Steps => {
+                self.context.run(thread, report, || self.main_turn());
+                self.shards.record_failed();
+            }
+            Thread::Disk => self.context.run(thread, report, || {
+                let has_moved = self.disk_turn()?;
+                Ok(Turn::after(has_moved, !self.context.config.is_lone() && self.is_busy()))
+            }),
+            Thread::Peers => self.peers.iter().for_each(|peers| peers.run()),
+            Thread::Bucket => {
+                self.bucket.iter().for_each(|bucket| bucket.run(|| self.upload_for_lost_ranks()));
+            }
+            Thread::Collector => self.bucket.iter().for_each(BucketLane::run_collector),
+            Thread::Scrub => self.bucket.iter().for_each(BucketLane::run_scrub),
+        }
     }
 
     fn main_turn(&self) -> Result<Turn> {
+        self.shards.record_failed();
+        self.watch_heartbeats();
         if self.is_fenced() {
             return Ok(Turn::Idle);
         }

@@ -7,23 +7,25 @@
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 /// A thread that takes turns.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Thread {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Thread {
     Steps,
     Disk,
     Peers,
     Bucket,
     Collector,
+    Scrub,
 }
 
 impl Thread {
-    pub(super) fn work(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
-            Self::Steps => "checks the steps in RAM",
-            Self::Disk => "writes and deletes on disk",
-            Self::Peers => "sends replicas",
-            Self::Bucket => "uploads",
-            Self::Collector => "deletes in the bucket",
+            Self::Steps => "tierkeep-steps",
+            Self::Disk => "tierkeep-disk",
+            Self::Peers => "tierkeep-peers",
+            Self::Bucket => "tierkeep-object",
+            Self::Collector => "tierkeep-delete",
+            Self::Scrub => "tierkeep-scrub",
         }
     }
 }
@@ -34,7 +36,7 @@ pub(crate) struct Turns {
     /// How many turns have made progress. Such a turn may leave work for another thread without notifying it.
     moves: AtomicU64,
     /// By [`Thread`].
-    idle_at: [AtomicU64; 5],
+    idle_at: [AtomicU64; 6],
 }
 
 impl Turns {

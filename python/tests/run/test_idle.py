@@ -117,7 +117,7 @@ def library(tmp_path_factory):
     [
         ("tierkeep-disk", "", "step 2 is being written to disk", 2),
         ("tierkeep-object", "", "an upload or a deletion in the bucket", 2),
-        ("tierkeep-disk", f"/{1:020}/", "the thread that writes and deletes on disk", 2),
+        ("tierkeep-disk", f"/{1:020}/", "the thread tierkeep-disk is busy", 2),
         ("tierkeep-delete", f"/{1:020}/", "an upload or a deletion in the bucket", 2),
         ("tierkeep-prepare", "", "slots are being prepared", 1),
     ],

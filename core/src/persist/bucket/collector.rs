@@ -14,26 +14,9 @@ use crate::{
 };
 
 impl BucketLane {
-    /// Runs `uploads` beside the collector's thread, until the `Persister` is stopped. `uploads` calls its
-    /// argument at each turn, which collects if the system has refused another thread.
-    pub(super) fn with_collector(&self, uploads: impl FnOnce(&dyn Fn())) {
-        if !self.context.config.leads() {
-            return uploads(&|| ());
-        }
-        std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().name("tierkeep-delete".into());
-            let run = || self.context.run(Thread::Collector, drop, || Ok(self.collect()));
-            let refused = thread.spawn_scoped(scope, run).err();
-            if let Some(e) = &refused {
-                tracing::info!("could not start a thread, so uploads wait for deletions: {e}");
-            }
-            uploads(&|| {
-                if refused.is_some() {
-                    self.collect();
-                }
-            });
-        });
-        self.context.apply(Event::Collected(u64::MAX));
+    /// The loop of that thread. It returns after the `Persister` was stopped.
+    pub(in crate::persist) fn run_collector(&self) {
+        self.context.run(Thread::Collector, drop, || Ok(self.collect()));
     }
 
     /// For the end of a job: how to free the deleted steps, if they take more room than the newest ones.

@@ -10,7 +10,7 @@
 //!   when it is stopped.
 //! - Files that retention deletes during the read are not reported as damage.
 
-use std::time::Duration;
+use std::{cell::Cell, time::Duration};
 
 use super::BucketLane;
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     format::{chunk::CHUNK_BYTES, paths::CheckpointKey},
     ids::Rank,
-    persist::context::IDLE,
+    persist::{context::{IDLE, Turn}, turns::Thread},
     restore::reader::Reader,
     tier::Payload,
     util::{buffer::AlignedBuf, events::add},
@@ -30,30 +30,22 @@ const BYTES_PER_SECOND: u64 = 12 << 20;
 impl BucketLane {
     /// The loop of the thread that checks the bucket. It returns after the `Persister` was stopped.
     pub(in crate::persist) fn run_scrub(&self) {
-        let Some(period) = self.settings.scrub.filter(|_| self.context.config.leads()) else {
-            return;
-        };
-        let mut next = self.context.clock.monotonic() + period;
-        while !self.is_over() {
+        let Some(period) = self.settings.scrub else { return };
+        let next = Cell::new(self.context.clock.monotonic() + period);
+        self.context.run(Thread::Scrub, drop, || {
             let now = self.context.clock.monotonic();
-            if now < next {
-                self.rest((next - now).min(IDLE));
-                continue;
+            if now >= next.get() && !self.is_over() {
+                next.set(now + period);
+                if let Err(e) = self.scrub() {
+                    tracing::warn!("could not check the shards in the bucket: {}", e.chain());
+                }
             }
-            if let Err(e) = self.scrub() {
-                tracing::warn!("could not check the shards in the bucket: {}", e.chain());
-            }
-            next = now + period;
-        }
+            Ok(Turn::Idle)
+        });
     }
 
     fn is_over(&self) -> bool {
         self.context.lifecycle.is_stopped() || self.context.lifecycle.is_fenced()
-    }
-
-    fn rest(&self, time: Duration) {
-        let seen = self.context.notifier.seen();
-        self.context.notifier.wait(seen, time);
     }
 
     /// Reads every sealed checkpoint in the bucket once.
@@ -87,7 +79,7 @@ impl BucketLane {
             while !self.is_over()
                 && let Some(early) = (begun + due).checked_sub(self.context.clock.monotonic())
             {
-                self.rest(early.min(IDLE));
+                self.context.notifier.wait(self.context.notifier.seen(), early.min(IDLE));
             }
         }
         Ok(())

@@ -11,7 +11,6 @@ use std::{
 use super::{Leading, LocalSession};
 use crate::{
     catalog::attempt::AttemptRecord,
-    config::bucket::Bucket,
     error::{Error, Result},
     persist::{
         PersistStart, Persister,
@@ -22,6 +21,7 @@ use crate::{
         peers::PeerTarget,
         shards::Shard,
         timeline::Recorder,
+        turns::Thread,
     },
     restore::{deleted, priority::Resuming},
     session::{
@@ -50,18 +50,14 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    fn start(
-        name: &str,
-        persister: &Arc<Persister>,
-        storage: &RankStorage,
-        work: fn(&Persister),
-    ) -> Result<Self> {
+    fn start(kind: Thread, persister: &Arc<Persister>, storage: &RankStorage) -> Result<Self> {
+        let name = kind.name();
         let runner = persister.clone();
         let notifier = storage.notifier.clone();
         let over = Arc::new(AtomicBool::new(false));
         let is_over = over.clone();
         let thread = std::thread::Builder::new().name(name.into()).spawn(move || {
-            work(&runner);
+            runner.run(kind);
             is_over.store(true, Ordering::Release);
             notifier.notify();
         });
@@ -151,24 +147,9 @@ impl LocalSession {
         // without being stopped.
         storage.check_closed()?;
         let mut threads = Vec::new();
-        let mut start = |name, work| -> Result<()> {
-            let begun = Worker::start(name, &persister, storage, work);
+        for thread in persister.threads() {
+            let begun = Worker::start(thread, &persister, storage);
             threads.push(begun.inspect_err(|_| persister.stop(None))?);
-            Ok(())
-        };
-        start("tierkeep-steps", Persister::run as fn(&Persister))?;
-        if storage.config.saves() {
-            start("tierkeep-disk", Persister::run_to_disk)?;
-        }
-        if storage.replicas() > 0 {
-            start("tierkeep-peers", Persister::run_to_peers)?;
-        }
-        if storage.bucket.is_some() {
-            start("tierkeep-object", Persister::run_to_bucket)?;
-        }
-        let scrubs = |bucket: &Bucket| storage.config.leads() && bucket.scrub.is_some();
-        if storage.config.bucket.as_ref().is_some_and(scrubs) {
-            start("tierkeep-scrub", Persister::run_scrub)?;
         }
         *running = Some(Running {
             record: record.into(),
