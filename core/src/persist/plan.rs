@@ -6,7 +6,7 @@
 //!
 //! - A tier gets its kept steps, oldest first, and of the others only the newest.
 //! - A kept step stays owed to the bucket until it is there, or its source is lost. No count drops one.
-//! - A slow disk delays an upload by one save at most, if memory has room for another slot.
+//! - No upload waits for the disk if memory has room for another slot. A compressed one waits for one save.
 //! - A step that is due on all ranks stays due, because they wait for it before they close.
 
 pub(super) mod free;
@@ -315,13 +315,14 @@ impl Planner<'_> {
         self.ledger.overdue > self.ledger.disk.sealed
     }
 
-    /// Whether the bucket takes steps without waiting for the disk. That is not worth a slot while the disk
-    /// keeps up with the saves. After the step that the job stops after, no save needs a slot any more.
+    /// Whether the bucket takes steps without waiting for the disk. Compression needs room on a disk that
+    /// keeps up. After the step that the job stops after, no save needs a slot any more.
     pub(super) fn reads_slots(self) -> bool {
         let ledger = self.ledger;
         let is_stopping = ledger.schedule.last.is_some_and(|last| ledger.in_ram >= Some(last));
         let may_hold_slots = ledger.has_room && ledger.uploads.rounds_from_disk == 0;
-        is_stopping || (self.is_disk_behind() && may_hold_slots)
+        let needs_disk = self.config.bucket.as_ref().is_some_and(|bucket| bucket.compress);
+        is_stopping || (may_hold_slots && (!needs_disk || self.is_disk_behind()))
     }
 
     /// The step that the disk should have sealed by the time that `step` is complete.

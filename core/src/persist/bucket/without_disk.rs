@@ -1,4 +1,4 @@
-//! Uploads a step from RAM while the disk is slow, or after its copy to disk has failed, so that the disk
+//! Uploads a step from RAM before the disk has it, or after its copy to disk has failed, so that a bad disk
 //! does not also cost the bucket.
 //!
 //! # Invariants

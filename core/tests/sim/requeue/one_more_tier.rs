@@ -2,7 +2,7 @@
 //! a while, and in the end a loss. One job has a disk, a bucket or replicas that the other lacks.
 //!
 //! 1. The job with the further tier resumes from no older step, and loses no further kept step. It gets one
-//!    save interval and [`JITTER`] for timing, except after a stop.
+//!    save interval for timing, except after a stop.
 //! 2. A kept step survives the loss of a node unless `status` has named it.
 //! 3. A warning that a kept step is lost means that it is.
 
@@ -25,9 +25,6 @@ use crate::{
 };
 
 const GRACE: Duration = Duration::from_secs(10);
-
-/// The requests of the two jobs take different random times, which add up over all their uploads.
-const JITTER: Duration = Duration::from_millis(50);
 
 /// Begins the line of a story that [`judge`] reads.
 const RESULT: &str = "result: ";
@@ -114,8 +111,7 @@ pub fn run_replicas(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     run_with(cluster, seed, Events::for_replicas)
 }
 
-/// A script: the cluster is lost just when the upload of a kept step ends. The slow disk delays all uploads
-/// by exactly one save.
+/// A script: the cluster is lost just when the upload of a kept step ends.
 pub fn lose_the_cluster_as_an_upload_ends(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     run_with(cluster, seed, |_, _| Events {
         further_tier: Level::Disk,
@@ -177,8 +173,7 @@ impl Run {
         self.start()?;
         self.train()?;
         let allowance = u64::from(self.has_further_tier && self.events.end != End::Stop);
-        let delay = (INTERVAL + JITTER) * allowance as u32;
-        os::sleep(if self.events.end == End::Stop { GRACE } else { delay });
+        os::sleep(if self.events.end == End::Stop { GRACE } else { INTERVAL * allowance as u32 });
         self.note_warnings();
         let safe_up_to = self.suffer_loss();
         // A job that has nothing left may be refused.

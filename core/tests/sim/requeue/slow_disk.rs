@@ -114,6 +114,7 @@ fn upload_keeps_the_slot_of_a_step_that_the_disk_skips() {
         let mut script = Script::begin(cluster, speeds, |_| ())?;
         script.save()?;
         let skipped = script.save()?;
+        os::sleep(10 * INTERVAL); // Its upload begins after that of step 2.
         let begun = os::now();
         script.save_up_to(20)?;
         assert!(os::now() - begun < 18 * INTERVAL, "a save has waited");
@@ -162,7 +163,7 @@ fn rollback_abandons_a_step_that_is_being_uploaded_from_ram() {
             job.config.bucket.as_mut().unwrap().keep_last = Some(10);
         })?;
         script.save_up_to(9)?;
-        assert!(script.is_in_bucket(3));
+        assert!(script.is_in_bucket(2));
         let trial = &mut script.trial;
         trial.job.kill();
         let config = trial.job.config.clone();
