@@ -459,7 +459,30 @@ fn resumed_step_gets_its_second_disk_copy_before_another_node_is_lost() {
 }
 
 #[test]
-fn slow_disk_delays_the_upload_of_a_kept_step_by_one_save_at_most() {
+fn slow_disk_costs_no_kept_step_if_the_cluster_is_lost_as_its_upload_ends() {
     use requeue::one_more_tier::{judge, lose_the_cluster_as_an_upload_ends};
     seeds::check_pairs(4, 1, lose_the_cluster_as_an_upload_ends, judge);
+}
+
+/// The smaller job has no memory for the parity of a new step, so the resumed one stays the protected step.
+#[test]
+fn full_disk_holds_up_no_save_while_new_steps_get_no_parity() {
+    seeds::check_from(6, 2, 1, |cluster, seed| {
+        let redundancy = Redundancy::Xor { nodes: 3 };
+        let tight = Setup { ranks_a_node: 2, redundancy, is_ram_tight: true, ..plain_setup(4) };
+        let mut trial = start(cluster, seed, Setup { nodes_min: 3, disk_every: 1001, ..tight })?;
+        assert!(trial.run.save(Level::Peer)?);
+        trial.run.job.kill();
+        trial.run.nodes = vec![2, 0, 3];
+        disk::set_health(2, disk::Health::Full);
+        trial.run.oracle.disk_fails();
+        trial.restart()?;
+        let begun = os::now();
+        for _ in 0..4 {
+            trial.run.save(Level::Peer)?;
+        }
+        let took = os::now() - begun;
+        assert!(took < Duration::from_secs(10), "four saves took {took:?}");
+        trial.check_no_data_is_lost()
+    });
 }

@@ -6,8 +6,8 @@
 //!
 //! # Invariants
 //!
-//! - The slot of the protected step is neither reused nor freed before this node's disk has the shard, or the
-//!   bucket has that step or a newer one.
+//! - The slot of the protected step is neither reused nor freed before a disk has the shard, or the bucket
+//!   has that step or a newer one. That is this node's disk, unless it refuses (`stand_in`).
 //! - Retention spares that step, and the one that is being sent, until a newer one is protected.
 //! - Each rank acts on its own, and nothing is sealed: the other ranks' shards are not needed for this.
 
@@ -24,6 +24,7 @@ use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::Rank,
+    tier::fallback::is_broken,
     util::notify::locked,
 };
 
@@ -134,7 +135,9 @@ impl DiskLane {
             self.context.notifier.notify();
         }
         let Some(key) = self.protected_to_write() else { return false };
-        let failure = self.write_protected(&key).err().map(|e| e.chain());
+        let refusal = self.write_protected(&key).err();
+        let failure = refusal.filter(|e| !is_broken(e) || self.stand_in(key.step.0, e).is_err());
+        let failure = failure.map(|e| e.chain());
         let not_before = self.context.clock.monotonic() + RETRY_PAUSE;
         let had_failed = {
             let copy = &mut locked(&self.state).protected;

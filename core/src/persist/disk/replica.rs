@@ -203,12 +203,16 @@ impl DiskReplica {
         if let Some(why) = self.why_off().or(locked(&self.state).is_shared.then_some(SHARED)) {
             return Err(Error::invalid(why));
         }
-        let ranks = context.shards_of(step, &[context.config.rank])?.into_iter().collect();
+        let (key, ranks) = (context.key_of(step), context.own_shards(step)?);
+        if context.is_earlier(step) {
+            // The other node reads them here, and this rank may never have had them.
+            ranks.iter().try_for_each(|rank| context.bring_here(&key, *rank).map(drop))?;
+        }
         let moved = meter(context, step, RankProgress::OnDisk, bytes);
         StandIn::store(
             &self.target.run,
             (context, self.rules(true)),
-            (context.key_of(step), ranks, bytes),
+            (key, ranks.iter().map(|rank| rank.0).collect(), bytes),
             self.peers.first_holder().as_deref(),
             &|bytes| context.lifecycle.check().map(|()| moved(bytes)),
         )

@@ -10,8 +10,8 @@ use super::{DiskLane, space::Room};
 use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
-    persist::{ledger::Event, outcome::Outcome, save::Level},
-    tier::{Payload, fallback::is_broken},
+    persist::{disk_replicas::stand_in::StandIn, ledger::Event, outcome::Outcome, save::Level},
+    tier::fallback::is_broken,
     util::{failed_saves::is_full, notify::locked},
 };
 
@@ -40,9 +40,17 @@ impl DiskLane {
     }
 
     pub(super) fn write_to_other_disk(&self, step: u64, refusal: &Error) -> Result<()> {
+        *locked(&self.stand_in) = Some(self.stand_in(step, refusal)?);
+        locked(&self.state).refusal = Some(refusal.chain());
+        self.shards.set_outcome(step, Level::Disk, Outcome::ShardArrived);
+        Ok(())
+    }
+
+    /// Has another node write this rank's shards of `step`.
+    pub(super) fn stand_in(&self, step: u64, refusal: &Error) -> Result<StandIn> {
         let replica = self.replica.as_ref().ok_or_else(|| refusal.shared())?;
-        let shard = self.shards.get(step);
-        let stand_in = replica.stand_in(step, shard.as_ref().map_or(0, |it| it.payload.len()))?;
+        let stand_in =
+            replica.stand_in(step, self.shards.get(step).map_or(0, |it| it.payload.len))?;
         let text = format!(
             "step {step} is stored on the disk of {}, at first with no disk replica, because this \
              node's disk needs repair: {}",
@@ -50,12 +58,7 @@ impl DiskLane {
             refusal.chain()
         );
         self.failures.report(&self.context.event_log, "disk_failed", Some(step), &text);
-        *locked(&self.stand_in) = Some(stand_in);
-        locked(&self.state).refusal = Some(refusal.chain());
-        if let Some(shard) = shard {
-            self.context.outcomes().set(&shard.save, Level::Disk, Outcome::ShardArrived);
-        }
-        Ok(())
+        Ok(stand_in)
     }
 
     /// The error of this node's disk, if another disk has the shard that this rank wrote last.

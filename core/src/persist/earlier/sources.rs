@@ -84,7 +84,10 @@ impl PersistContext {
         }
         if self.is_bucket_only() || self.copy_to_disk(key, rank).is_err() {
             self.lifecycle.check()?;
-            self.store(&self.find_shard(key, rank)?, &*self.ram)?;
+            let _copying = locked(&self.earlier.copying);
+            if find_here().is_err() {
+                self.store(&self.find_shard(key, rank)?, &*self.ram)?;
+            }
         }
         find_here()
     }

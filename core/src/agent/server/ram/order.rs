@@ -72,7 +72,9 @@ impl Reason {
             Self::Duplicate => "another node has it",
             Self::Records => "the run has no checkpoint on this node",
             Self::Redundant => "the bucket or the disks of two nodes have it",
-            Self::Fallback => "the job has restarted from a newer step, and needs the memory",
+            Self::Fallback => {
+                "the restarted job has a newer step or newer parity, and needs the memory"
+            }
             Self::Resumed => "it protects a restarted job against the loss of a node",
             Self::Kept => "it may be the last copy of a kept step (pinned, best or keep_every)",
             Self::LastCopy => "no disk and no other node is known to have it",
