@@ -273,8 +273,8 @@ fn a_job_that_was_asked_to_stop_saves_its_last_step_to_disk_on_every_rank() {
     // Step 8 is not a multiple of `disk_every`, and goes to disk all the same.
     let (others, last) = saves.split_at(saves.len() - 2);
     last.iter().for_each(|save| wait(save, Level::Disk));
-    assert!(last.iter().all(Save::is_due_for_disk));
-    assert!(!others.iter().any(Save::is_due_for_disk));
+    assert!(last.iter().all(|save| save.is_due(Level::Disk)));
+    assert!(!others.iter().any(|save| save.is_due(Level::Disk)));
     ranks.iter().for_each(close);
     drop(ranks);
 

@@ -180,13 +180,13 @@ impl Save {
     /// True if this step is one of those that are written to disk.
     #[getter]
     fn is_due_for_disk(&self) -> bool {
-        self.core.is_due_for_disk()
+        self.core.is_due(Level::Disk)
     }
 
     /// True if this step is one of those that are uploaded to the bucket.
     #[getter]
     fn is_due_for_object(&self) -> bool {
-        self.core.is_due_for_object()
+        self.core.is_due(Level::Object)
     }
 
     /// True if the step was skipped because a tier or the agent did not answer.
@@ -244,7 +244,7 @@ impl Save {
         let now = self.core.progress();
         let disk_is_open = self.is_due_for_disk() && matches!(self.now(Level::Disk), Ok(false));
         let peer_is_open =
-            self.core.is_due_for_peers() && matches!(self.now(Level::Peer), Ok(false));
+            self.core.is_due(Level::Peer) && matches!(self.now(Level::Peer), Ok(false));
         let object_is_open =
             self.is_due_for_object() && matches!(self.now(Level::Object), Ok(false));
         let ram_is_open = matches!(self.now(Level::Ram), Ok(false));

@@ -21,7 +21,10 @@ use crate::{
     format::manifest::{Identity, Meta},
     persist::save::{Level, Save},
     session::{FilledSlot, RunningAttempt, SlotLease},
-    util::{events::add, notify::locked},
+    util::{
+        events::{add, add_time},
+        notify::locked,
+    },
 };
 
 impl Checkpointer {
@@ -217,7 +220,7 @@ impl Checkpointer {
             }
         };
         let took = context.clock.monotonic().saturating_sub(begun);
-        add(&context.event_log.counters.stall_ns, u64::try_from(took.as_nanos()).unwrap_or(0));
+        add_time(&context.event_log.counters.stall_ns, took);
         done
     }
 }

@@ -432,6 +432,9 @@ pub(crate) fn read_files(
     kind: TierKind,
     names: &[String],
 ) -> Result<Vec<(String, Vec<u8>)>> {
+    if names.is_empty() {
+        return Ok(Vec::new());
+    }
     let files = look_at(peers, node, kind, names)?.into_iter();
     Ok(files.filter_map(|file| Some((file.name, file.bytes?))).collect())
 }

@@ -16,6 +16,8 @@ use super::context::{Extension, PersistContext};
 use crate::{
     cluster::decisions::RankProgress,
     config::SLOT_WAIT,
+    error::Result,
+    restore::priority::RESTORES,
     util::{clock::Deadline, meter::Meter, notify::locked},
 };
 
@@ -51,6 +53,22 @@ pub(super) fn meter(
                 }
             }
         }
+    }
+}
+
+/// The same for a copy to a disk or the bucket. The function waits for restores, and fails after a stop.
+pub(super) fn on_block(
+    context: &PersistContext,
+    step: u64,
+    towards: RankProgress,
+    total: u64,
+) -> impl Fn(&[u8]) -> Result<()> + Sync {
+    let giving_way = RESTORES.giving_way(lane(context, towards).0);
+    let moved = meter(context, step, towards, total);
+    move |block| {
+        moved(block.len() as u64);
+        giving_way.wait(&*context.clock);
+        context.lifecycle.check()
     }
 }
 

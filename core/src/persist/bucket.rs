@@ -1,8 +1,8 @@
 //! Uploads this rank's shards to the bucket, in the background: one step at a time, the same step on every
 //! rank. It has its own thread.
 //!
-//! The leader records which step goes next: one that is sealed on disk (`persist::plan`), or one in RAM if
-//! the disk is slow or has failed (`bucket::without_disk`). Every rank uploads its shard of that step and
+//! The leader records which step goes next: one that is sealed on disk (`persist::plan`), or one that is only
+//! in RAM so far (`bucket::without_disk`). Every rank uploads its shard of that step and
 //! reports it. After all ranks have reported, the leader seals the checkpoint in the bucket. While the bucket
 //! does not answer, only the upload waits, until its deadline; saves and copies to disk go on.
 //!
@@ -31,7 +31,7 @@ use std::sync::{Arc, Mutex};
 pub use self::progress::ToBucket;
 use self::progress::{BucketProgress, BucketTransfer};
 use super::{
-    activity,
+    PersistStart, activity,
     context::{PersistContext, Turn},
     ledger::{Event, Source},
     lost_ranks::Rescue,
@@ -66,18 +66,20 @@ pub(super) struct BucketLane {
 }
 
 impl BucketLane {
-    /// `None` if the run has no bucket. `has_parent`: it has the step that this start resumed from.
-    /// `needs_parent`: that step has to be copied there.
+    /// `None` if the run has no bucket.
     pub(super) fn new(
         context: Arc<PersistContext>,
         shards: Arc<RamShards>,
-        has_parent: bool,
-        needs_parent: bool,
+        start: &PersistStart,
     ) -> Option<Self> {
         let (tier, settings) = context.sources.bucket.clone().zip(context.config.bucket.clone())?;
         match context.record.parent {
-            Some(parent) if has_parent => context.apply(Event::Arrived(Level::Object, parent.step)),
-            Some(parent) if needs_parent => context.apply(Event::ParentWaits(parent.step)),
+            Some(parent) if start.parent_in_bucket => {
+                context.apply(Event::Arrived(Level::Object, parent.step))
+            }
+            Some(parent) if start.parent_for_bucket => {
+                context.apply(Event::ParentWaits(parent.step))
+            }
             _ => {}
         }
         let (state, rescue, failures) = Default::default();
@@ -146,11 +148,11 @@ impl BucketLane {
         if !self.context.is_bucket_only() {
             let _ = self.read_records(); // After an error, the first upload tries again.
         }
-            self.context.run(Thread::Bucket, report, || {
-                before_turn();
-                let has_moved = self.turn()?;
-                Ok(Turn::after(has_moved, locked(&self.state).now.is_some()))
-});
+        self.context.run(Thread::Bucket, report, || {
+            before_turn();
+            let has_moved = self.turn()?;
+            Ok(Turn::after(has_moved, locked(&self.state).now.is_some()))
+        });
     }
 
     fn turn(&self) -> Result<bool> {

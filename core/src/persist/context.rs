@@ -6,7 +6,7 @@
 use std::{
     path::PathBuf,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -96,9 +96,14 @@ pub(crate) struct Lifecycle {
     /// Stopped because another owner continues the same start. Errors from then on do not make a step fail.
     handed_over: AtomicBool,
     /// A newer start of the job has been recorded, so this one writes nothing more.
-    fenced: AtomicBool,
-    /// The newer start is a rollback by the processes of this start, and another rank recorded it first.
-    fenced_by_us: AtomicBool,
+    pub(super) fenced_by: OnceLock<FencedBy>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FencedBy {
+    /// By the processes of this start. Another rank has recorded it first.
+    Rollback,
+    OtherJob,
 }
 
 impl Lifecycle {
@@ -106,12 +111,6 @@ impl Lifecycle {
         // Whoever sees that this has stopped also sees why.
         self.handed_over.fetch_or(hands_over, Ordering::AcqRel);
         self.stopped.store(true, Ordering::Release);
-    }
-
-    /// False if another thread has noticed it first.
-    pub(super) fn fence(&self, by_us: bool) -> bool {
-        self.fenced_by_us.store(by_us, Ordering::Release);
-        !self.fenced.swap(true, Ordering::AcqRel)
     }
 
     pub(super) fn is_stopped(&self) -> bool {
@@ -123,11 +122,11 @@ impl Lifecycle {
     }
 
     pub(super) fn is_fenced(&self) -> bool {
-        self.fenced.load(Ordering::Acquire)
+        self.fenced_by.get().is_some()
     }
 
     pub(super) fn is_fenced_by_us(&self) -> bool {
-        self.fenced_by_us.load(Ordering::Acquire)
+        self.fenced_by.get() == Some(&FencedBy::Rollback)
     }
 
     /// True if the checkpointer was closed, or a new start was begun, without waiting for the disk. Then a

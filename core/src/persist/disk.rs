@@ -60,9 +60,14 @@ use crate::{
     error::{Error, Result},
     format::paths::{CheckpointKey, TOMBSTONE},
     ids::{Rank, Step},
-    restore::priority::RESTORES,
     tier::{Access, Payload, fallback::is_broken, payload::ObservedPayload},
-    util::{clock::Deadline, events::add, failed_saves, failures::Failures, notify::locked},
+    util::{
+        clock::Deadline,
+        events::{add, add_time},
+        failed_saves,
+        failures::Failures,
+        notify::locked,
+    },
 };
 
 /// How long a restore has the bandwidth of memory and disk to itself: the checkpoint that the trainer reads
@@ -359,13 +364,10 @@ impl DiskLane {
             let chunks = shard.chunks.as_deref().map(|chunks| ChunkCheck::new(&shard.key, chunks));
             let step = shard.key.step.0;
             let total = shard.payload.len();
-            let moved = activity::meter(&self.context, step, RankProgress::OnDisk, total);
-            let giving_way = RESTORES.giving_way(self.context.config.disk_wait);
+            let moved = activity::on_block(&self.context, step, RankProgress::OnDisk, total);
             let on_block = |offset, bytes: &[u8]| {
-                giving_way.wait(&*self.context.clock);
-                self.context.lifecycle.check()?;
+                moved(bytes)?;
                 chunks.as_ref().map_or(Ok(()), |c| c.add(offset, bytes, total))?;
-                moved(bytes.len() as u64);
                 shard.save.add_bytes(Level::Disk, bytes.len() as u64);
                 Ok(())
             };
@@ -374,10 +376,9 @@ impl DiskLane {
             let receipt = disk.put(&name, &payload)?;
             self.require_no_fence()?;
             publish_shard(disk, &shard.identity, &shard.manifest, receipt)?;
-            let took = self.context.clock.monotonic().saturating_sub(begun);
             let counters = &self.context.event_log.counters;
             add(&counters.disk_bytes, shard.payload.len);
-            add(&counters.disk_ns, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
+            add_time(&counters.disk_ns, self.context.clock.monotonic().saturating_sub(begun));
         }
         self.context.outcomes().set(&shard.save, Level::Disk, Outcome::ShardArrived);
         self.context.decisions.topology.expect_news();

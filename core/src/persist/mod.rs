@@ -122,24 +122,13 @@ pub(crate) struct Persister {
     probe: Mutex<outage::Probe>,
 }
 
-impl std::fmt::Debug for Persister {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Persister").field("shards", &*self.shards.lock()).finish_non_exhaustive()
-    }
-}
-
 impl Persister {
     /// # Errors
     /// The directory of the decisions did not answer.
-    pub(crate) fn new(context: PersistContext, start: PersistStart) -> Result<Arc<Self>> {
+    pub(crate) fn new(context: PersistContext, mut start: PersistStart) -> Result<Arc<Self>> {
         let context = Arc::new(context);
-        let shards = Arc::new(RamShards::new(context.clone(), start.shards));
-        let bucket = BucketLane::new(
-            context.clone(),
-            shards.clone(),
-            start.parent_in_bucket,
-            start.parent_for_bucket,
-        );
+        let shards = Arc::new(RamShards::new(context.clone(), std::mem::take(&mut start.shards)));
+        let bucket = BucketLane::new(context.clone(), shards.clone(), &start);
         let peers = start
             .peers
             .map(|target| Arc::new(PeerLane::new(context.clone(), shards.clone(), target)));

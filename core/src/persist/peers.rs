@@ -63,7 +63,11 @@ use crate::{
     },
     restore::priority::wait_within,
     util::{
-        clock::Deadline, events::add, failed_saves::Stage, failures::Failures, notify::locked,
+        clock::Deadline,
+        events::{add, add_time},
+        failed_saves::Stage,
+        failures::Failures,
+        notify::locked,
         parallel::parallel_map,
     },
 };
@@ -429,8 +433,7 @@ impl PeerLane {
             }
             if receipts.len() >= self.replicas {
                 let took = self.context.clock.monotonic().saturating_sub(begun);
-                let took = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-                add(&self.context.event_log.counters.peer_ns, took);
+                add_time(&self.context.event_log.counters.peer_ns, took);
                 return Ok(receipts);
             }
             self.context.lifecycle.check()?;

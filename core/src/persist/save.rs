@@ -168,7 +168,7 @@ pub(crate) struct WeightCheck {
     pub(crate) unchanged: u32,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Shared {
     step: u64,
     stages: Mutex<Stages>,
@@ -234,23 +234,12 @@ pub struct Save {
 
 impl Save {
     pub(crate) fn new(step: u64) -> Self {
-        Self::make(step, None)
+        Self { shared: Shared { step, ..Shared::default() }.into() }
     }
 
     /// A save that notifies `notifier` of each change.
     pub(crate) fn notifying(step: u64, notifier: Arc<Notifier>) -> Self {
-        Self::make(step, Some(notifier))
-    }
-
-    fn make(step: u64, notifier: Option<Arc<Notifier>>) -> Self {
-        let shared = Shared {
-            step,
-            stages: Mutex::default(),
-            changed: Condvar::new(),
-            notifier,
-            remembered: Mutex::default(),
-        };
-        Self { shared: Arc::new(shared) }
+        Self { shared: Shared { step, notifier: Some(notifier), ..Shared::default() }.into() }
     }
 
     fn lock(&self) -> MutexGuard<'_, Stages> {
@@ -267,25 +256,10 @@ impl Save {
         locked(&self.shared.remembered)
     }
 
-    /// True if the step is due for disk. The last step of a job that was asked to stop may become due later.
+    /// True if the step goes to `level`, unless a newer one replaces it. The last step of a job that was
+    /// asked to stop may become due later.
     #[must_use]
-    pub fn is_due_for_disk(&self) -> bool {
-        self.is_due(Level::Disk)
-    }
-
-    /// True if the step goes to other nodes, unless a newer one replaces it.
-    #[must_use]
-    pub fn is_due_for_peers(&self) -> bool {
-        self.is_due(Level::Peer)
-    }
-
-    /// True if the step goes to the bucket, unless a newer one replaces it.
-    #[must_use]
-    pub fn is_due_for_object(&self) -> bool {
-        self.is_due(Level::Object)
-    }
-
-    pub(crate) fn is_due(&self, level: Level) -> bool {
+    pub fn is_due(&self, level: Level) -> bool {
         self.lock().at(level).is_due
     }
 

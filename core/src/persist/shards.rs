@@ -20,7 +20,7 @@ use std::{
 
 pub(super) use self::completeness::Completeness;
 use super::{
-    context::PersistContext,
+    context::{FencedBy, PersistContext},
     ledger::{Event, Source},
     outcome::Outcome,
     save::{Level, Save},
@@ -293,6 +293,16 @@ impl RamShards {
     /// `fenced`, because of that error.
     pub(super) fn fail_all(&self, fenced: Option<&Error>) {
         self.context.outcomes().end_all(self.lock().saves(), fenced);
+    }
+
+    /// Ends this start's work, because a newer start has begun. Returns the error that its saves get.
+    pub(super) fn fence(&self, why: String, by: FencedBy) -> Error {
+        let error = Error::Fenced { why };
+        if self.context.lifecycle.fenced_by.set(by).is_ok() && by == FencedBy::OtherJob {
+            self.context.event_log.error("fenced", None, error.to_string());
+        }
+        self.fail_all(Some(&error));
+        error
     }
 
     /// The ranks to name in a message. `missing` is empty if a shard exists but could not be compared with

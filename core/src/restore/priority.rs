@@ -66,8 +66,8 @@ pub(crate) struct Resuming {
 }
 
 impl Resuming {
-    pub(crate) fn new(clock: &dyn Clock, is_reading: bool) -> Self {
-        Self { begun: clock.monotonic(), is_reading: is_reading.into() }
+    pub(crate) fn new(clock: &dyn Clock) -> Self {
+        Self { begun: clock.monotonic(), is_reading: true.into() }
     }
 
     /// Whether a copy still waits for the trainer. It waits for `limit` at most, because the trainer may have
@@ -141,8 +141,8 @@ mod tests {
     fn background_copy_waits_for_the_restore_or_a_timeout() {
         let clock = Paused::default();
         let limit = Duration::from_secs(1);
-        let quick = Resuming::new(&clock, true);
-        let dead = Resuming::new(&clock, true);
+        let quick = Resuming::new(&clock);
+        let dead = Resuming::new(&clock);
         assert!(quick.delays(&clock, limit) && quick.end());
         assert!(!quick.delays(&clock, limit) && dead.delays(&clock, limit));
         clock.pause(limit);

@@ -314,7 +314,7 @@ impl LocalSession {
         let resumed = resumed.and_then(|found| resumed_shard(&storage.pool, found));
         let resumed = resumed.into_iter().collect();
         let record = started.record.clone();
-        let persister = self.run(started.record, started.elsewhere, stands, resumed, true)?;
+        let persister = self.run(started.record, started.elsewhere, stands, resumed)?;
         self.free_spare_slots(&persister, keep.as_ref().filter(|_| keeps_slot))?;
         if (keep.is_none() || is_durable) && !record.rollback && !record.replaces {
             self.sweep_overflow(&persister);

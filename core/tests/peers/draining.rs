@@ -95,7 +95,7 @@ fn newest_step_goes_to_disk_and_bucket_early_while_a_node_drains() {
     world.leave("b");
     until("what was there", || sealed() == [2]);
     for save in &saves {
-        let is_due = save.is_due_for_object();
+        let is_due = save.is_due(Level::Object);
         let error = save.progress().error;
         assert_eq!((is_due, error), (false, None), "what it was told stays so");
     }

@@ -37,7 +37,7 @@ use crate::{
     tier::{Entry, Tier, TierKind, disk::DiskTier, memory::slot::Slot},
     util::{
         clock::{Clock, Deadline},
-        events::add,
+        events::add_time,
         fds::FDS_MAX,
     },
 };
@@ -489,7 +489,7 @@ impl Connection {
         }
         let took = self.host.clock.monotonic().saturating_sub(since);
         let counters = &hosted.session.storage.event_log.counters;
-        add(&counters.stall_ns, u64::try_from(took.as_nanos()).unwrap_or(0));
+        add_time(&counters.stall_ns, took);
         published(Some(&save))
     }
 

@@ -21,8 +21,9 @@ use crate::{
         retention,
         survey::look_for_seals,
     },
-    error::{Error, ErrorKind, Result},
+    error::{ErrorKind, Result},
     format::paths::{AttemptDir, CheckpointKey, attempt_file, parse_step_dir},
+    persist::context::FencedBy,
     tier::Tier,
     util::notify::locked,
 };
@@ -38,7 +39,7 @@ impl BucketLane {
         if attempts.contradict(&*self.tier)? {
             let why = "another start has continued this run in the bucket, which did not answer when this \
                        job began: start the job again to resume from that one";
-            return Err(self.fence(why));
+            return Err(self.shards.fence(why.into(), FencedBy::OtherJob));
         }
         if self.context.config.leads() {
             let here: [&dyn Tier; 2] = [&*self.context.ram, &*self.context.disk];
@@ -69,24 +70,17 @@ impl BucketLane {
         for number in [own.number + 1, own.number] {
             match attempt::read_file(&*self.tier, &attempt_file(number), number) {
                 Ok((other, _)) if other.attempt.id != own.id => {
-                    return Err(self.fence(&format!(
+                    let why = format!(
                         "another launch of this run has begun (attempt {number}) on {}: {own} stops writing",
                         other.host
-                    )));
+                    );
+                    return Err(self.shards.fence(why, FencedBy::OtherJob));
                 }
                 Err(e) if e.kind() == ErrorKind::Unavailable => return Err(e),
                 _ => {}
             }
         }
         Ok(())
-    }
-
-    fn fence(&self, why: &str) -> Error {
-        self.context.event_log.error("fenced", None, why);
-        self.context.lifecycle.fence(false);
-        let error = Error::Fenced { why: why.into() };
-        self.shards.fail_all(Some(&error));
-        error
     }
 
     /// Seals a checkpoint whose shards are all in the bucket.

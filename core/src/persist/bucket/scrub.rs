@@ -18,7 +18,10 @@ use crate::{
     error::{Error, ErrorKind, Result},
     format::{chunk::CHUNK_BYTES, paths::CheckpointKey},
     ids::Rank,
-    persist::{context::{IDLE, Turn}, turns::Thread},
+    persist::{
+        context::{IDLE, Turn},
+        turns::Thread,
+    },
     restore::reader::Reader,
     tier::Payload,
     util::{buffer::AlignedBuf, events::add},

@@ -18,9 +18,14 @@ use crate::{
     persist::activity,
     persist::finish::{Finish, check_fence},
     persist::{kept::Reason, outcome::Outcome, save::Level},
-    restore::priority::{RESTORES, wait_within},
+    restore::priority::wait_within,
     tier::{Payload, packed::writer::pack, payload::ObservedPayload},
-    util::{backoff::Backoff, clock::Deadline, events::add, notify::locked},
+    util::{
+        backoff::Backoff,
+        clock::Deadline,
+        events::{add, add_time},
+        notify::locked,
+    },
 };
 
 /// The pause before a failed upload is tried again.
@@ -158,14 +163,11 @@ impl BucketLane {
             Some(packed) => (packed.name.clone(), packed.manifest.as_slice(), packed),
             None => (identity.payload_name(), shard.manifest_bytes(), &full_payload),
         };
-        let giving_way = RESTORES.giving_way(self.settings.wait);
         let moved =
-            activity::meter(&self.context, key.step.0, RankProgress::InBucket, payload.len());
+            activity::on_block(&self.context, key.step.0, RankProgress::InBucket, payload.len());
         let on_block = |offset, bytes: &[u8]| {
             self.note_progress(key.step.0, (rank.0, offset));
-            moved(bytes.len() as u64);
-            giving_way.wait(&*self.context.clock);
-            self.context.lifecycle.check()?;
+            moved(bytes)?;
             save.iter().for_each(|save| save.add_bytes(Level::Object, bytes.len() as u64));
             Ok(())
         };
@@ -175,10 +177,9 @@ impl BucketLane {
             return Err(Error::Fenced { why: "a newer start of this run has begun".into() });
         }
         publish_shard(&*self.tier, identity, manifest, receipt)?;
-        let took = self.context.clock.monotonic().saturating_sub(begun);
         let counters = &self.context.event_log.counters;
         add(&counters.object_bytes, payload.len());
-        add(&counters.object_ns, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
+        add_time(&counters.object_ns, self.context.clock.monotonic().saturating_sub(begun));
         Ok(())
     }
 

@@ -6,6 +6,7 @@ use crate::{
     error::{Error, Result},
     format::paths::{ATTEMPTS, parse_attempt_file},
     ids::Rank,
+    persist::context::FencedBy,
     tier::fallback::has_refused_records,
     util::{mount::is_local, notify::locked},
 };
@@ -106,18 +107,11 @@ impl DiskLane {
             return Ok(());
         };
         let number = newer.attempt.number;
-        let by_us = newer.attempt.id == own.id;
-        let error = Error::Fenced {
-            why: format!(
-                "a newer start of this run has begun (attempt {number}): {own} stops writing"
-            ),
-        };
-        let is_news = self.context.lifecycle.fence(by_us);
+        let by = if newer.attempt.id == own.id { FencedBy::Rollback } else { FencedBy::OtherJob };
+        let why =
+            format!("a newer start of this run has begun (attempt {number}): {own} stops writing");
+        self.shards.fence(why, by);
         locked(&self.state).now = None;
-        self.shards.fail_all(Some(&error));
-        if is_news && !by_us {
-            self.context.event_log.error("fenced", None, error.to_string());
-        }
         Ok(())
     }
 }

@@ -268,10 +268,10 @@ impl Folder {
         let known: BTreeSet<u32> = attempts.newest_first().map(|attempt| attempt.number).collect();
         let missing = theirs.records.difference(&known).copied().map(attempt_file);
         let mut missing = Vec::from_iter(missing);
-        let mut records = fetch(peers, node, TierKind::Disk, &missing)?;
+        let mut records = read_files(peers, node, TierKind::Disk, &missing)?;
         // A node whose disk has failed has them in RAM.
         missing.retain(|name| records.iter().all(|(found, _)| found != name));
-        records.extend(fetch(peers, node, TierKind::Ram, &missing)?);
+        records.extend(read_files(peers, node, TierKind::Ram, &missing)?);
         // Such a record would stop the job that saves here, and abandon its checkpoints.
         for record in records.iter().filter_map(|(_, bytes)| convert::record_of(bytes).ok()) {
             for missed in attempts.newest_first().filter(|attempt| record.has_missed(attempt)) {
@@ -318,7 +318,7 @@ impl Folder {
         let is_wanted =
             |name: &&String| notes::shard_of(name).is_some_and(|(key, rank)| own.has(&key, rank.0));
         let missing = theirs.notes.difference(&own.notes).filter(is_wanted).cloned();
-        let fetched = fetch(peers, node, TierKind::Disk, &Vec::from_iter(missing))?;
+        let fetched = read_files(peers, node, TierKind::Disk, &Vec::from_iter(missing))?;
         fetched.iter().try_for_each(|(name, bytes)| self.disk.create(name, bytes).map(drop))
     }
 
@@ -433,14 +433,4 @@ fn with_sealed_of(peers: &[&Summary], here: &[CheckpointListing]) -> Vec<Checkpo
         }
     }
     found
-}
-
-/// Reads small files on `node`.
-fn fetch(
-    peers: &Peers,
-    node: &str,
-    kind: TierKind,
-    names: &[String],
-) -> Result<Vec<(String, Vec<u8>)>> {
-    if names.is_empty() { Ok(Vec::new()) } else { read_files(peers, node, kind, names) }
 }

@@ -18,7 +18,7 @@ use crate::{
         context::PersistContext,
         locate::{Locator, Place, last_seen_on},
     },
-    restore::{priority::RESTORES, shard::ShardReader},
+    restore::shard::ShardReader,
     tier::Tier,
     util::notify::locked,
 };
@@ -103,18 +103,8 @@ impl PersistContext {
         shard: &ShardReader,
         tier: &dyn Tier,
     ) -> Result<()> {
-        let giving_way = RESTORES.giving_way(self.config.disk_wait);
-        let moved = activity::meter(
-            self,
-            shard.key.step.0,
-            RankProgress::OnDisk,
-            shard.manifest().payload.length,
-        );
-        let on_block = |_, bytes: &[u8]| {
-            moved(bytes.len() as u64);
-            giving_way.wait(&*self.clock);
-            self.lifecycle.check()
-        };
-        shard.copy_to(tier, on_block)
+        let total = shard.manifest().payload.length;
+        let moved = activity::on_block(self, shard.key.step.0, RankProgress::OnDisk, total);
+        shard.copy_to(tier, |_, block| moved(block))
     }
 }

@@ -24,7 +24,13 @@ use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
     persist::{activity, save::Level},
-    util::{backoff::Backoff, clock::Deadline, events::add, files::sweep_dead, notify::locked},
+    util::{
+        backoff::Backoff,
+        clock::Deadline,
+        events::{add, add_time},
+        files::sweep_dead,
+        notify::locked,
+    },
 };
 
 impl PeerLane {
@@ -122,8 +128,7 @@ impl PeerLane {
         let hash = build(&self.peers, &*self.context.ram, (key, group), &progress)?;
         // The checkpoint is safe once so many ranks have reported the same layout.
         let digest = format!("{reporting}:{hash}");
-        let took = self.context.clock.monotonic().saturating_sub(begun);
-        add(&counters.peer_ns, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
+        add_time(&counters.peer_ns, self.context.clock.monotonic().saturating_sub(begun));
         Ok(Some(built.insert((key.clone(), digest)).1.clone()))
     }
 

@@ -85,7 +85,7 @@ impl LocalSession {
             Vec::new()
         };
         let elsewhere = KnownReplicas { fallback, backlog, ..KnownReplicas::default() };
-        self.run(record.clone(), elsewhere, stands, shards, false)?;
+        self.run(record.clone(), elsewhere, stands, shards)?.was_read();
         self.lease_bucket(&record)?;
         // The agents that knew the leader may all be gone, because agents are upgraded one after the
         // other.

@@ -68,15 +68,14 @@ impl Worker {
 }
 
 impl LocalSession {
-    /// Starts the persister of an attempt, and its threads. `shards` are those in slots. `is_read`: the
-    /// trainer is about to read the shard that it resumes from.
+    /// Starts the persister of an attempt, and its threads. `shards` are those in slots. Its copies wait
+    /// until the trainer has read the shard that it resumes from.
     pub(super) fn run(
         &self,
         record: AttemptRecord,
         elsewhere: KnownReplicas,
         stands: ParentDurability,
         shards: Vec<Shard>,
-        is_read: bool,
     ) -> Result<Arc<Persister>> {
         let storage = &self.storage;
         // Before the first request for decisions, which tells a relay whether this node will report.
@@ -118,7 +117,7 @@ impl LocalSession {
             waits: Default::default(),
             turns: Default::default(),
             lifecycle: Lifecycle::default(),
-            resuming: Resuming::new(&*storage.clock, is_read),
+            resuming: Resuming::new(&*storage.clock),
         };
         let start = PersistStart {
             shards,

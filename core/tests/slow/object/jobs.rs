@@ -314,7 +314,7 @@ fn steps_outside_the_upload_schedule_are_not_uploaded() {
         })
         .collect();
     for save in &saves {
-        assert_eq!(save.is_due_for_object(), save.step() % 3 == 0);
+        assert_eq!(save.is_due(Level::Object), save.step() % 3 == 0);
         assert_eq!(save.progress().object, save.step() % 3 == 0, "{:?}", save.progress());
         assert!(save.progress().error.is_none(), "{:?}", save.progress());
     }
@@ -402,7 +402,7 @@ fn timed_uploads_follow_the_interval_and_include_the_final_step() {
             save
         })
         .collect();
-    assert!(saves.iter().all(|save| !save.is_due_for_object()));
+    assert!(saves.iter().all(|save| !save.is_due(Level::Object)));
     assert!(ckpt.stop_requested(4, 1, true));
     wait(&saves[2], Level::Object);
     assert_eq!(steps(&place), [1, 4]);

@@ -64,7 +64,7 @@ pub(super) fn live(place: &Path) {
     for step in begun + 1..=begun.saturating_add(steps) {
         std::thread::sleep(pause);
         let save = Model::at(rank, &sizes, step).save(&ckpt, step).expect("save");
-        if lockstep && save.is_due_for_object() {
+        if lockstep && save.is_due(Level::Object) {
             let _ = save.poll(Level::Object, false, LONG);
         }
         open.push(save);
