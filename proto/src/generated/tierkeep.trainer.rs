@@ -979,46 +979,32 @@ pub struct Update {
 pub struct SaveState {
     #[prost(uint64, tag = "1")]
     pub step: u64,
-    #[prost(message, optional, tag = "2")]
-    pub ram: ::core::option::Option<Stage>,
-    #[prost(message, optional, tag = "3")]
-    pub ram_own: ::core::option::Option<Stage>,
-    #[prost(message, optional, tag = "4")]
-    pub disk: ::core::option::Option<Stage>,
-    #[prost(message, optional, tag = "5")]
-    pub disk_own: ::core::option::Option<Stage>,
-    #[prost(uint64, tag = "6")]
-    pub disk_bytes: u64,
-    #[prost(bool, tag = "7")]
-    pub due_for_disk: bool,
-    #[prost(string, tag = "8")]
+    /// RAM, other nodes, the disk and the bucket, in this order.
+    #[prost(message, repeated, tag = "2")]
+    pub levels: ::prost::alloc::vec::Vec<LevelState>,
+    #[prost(string, tag = "3")]
     pub waiting_for: ::prost::alloc::string::String,
-    #[prost(string, tag = "9")]
+    #[prost(string, tag = "4")]
     pub skipped: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "10")]
-    pub peer: ::core::option::Option<Stage>,
-    #[prost(message, optional, tag = "11")]
-    pub peer_own: ::core::option::Option<Stage>,
-    #[prost(uint64, tag = "12")]
-    pub peer_bytes: u64,
-    #[prost(bool, tag = "13")]
-    pub due_for_peers: bool,
-    #[prost(message, optional, tag = "14")]
-    pub object: ::core::option::Option<Stage>,
-    #[prost(message, optional, tag = "15")]
-    pub object_own: ::core::option::Option<Stage>,
-    #[prost(uint64, tag = "16")]
-    pub object_bytes: u64,
-    #[prost(bool, tag = "17")]
-    pub due_for_object: bool,
-    #[prost(bool, tag = "18")]
+    #[prost(bool, tag = "5")]
     pub skipped_by_outage: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Stage {
-    #[prost(bool, tag = "1")]
-    pub reached: bool,
+pub struct LevelState {
+    /// Of the whole checkpoint, and of this rank's shard. Missing while it is pending.
+    #[prost(message, optional, tag = "1")]
+    pub complete: ::core::option::Option<Stage>,
     #[prost(message, optional, tag = "2")]
+    pub own: ::core::option::Option<Stage>,
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    #[prost(bool, tag = "4")]
+    pub is_due: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Stage {
+    /// Missing if the level was reached.
+    #[prost(message, optional, tag = "1")]
     pub failure: ::core::option::Option<Failure>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
