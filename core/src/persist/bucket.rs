@@ -284,7 +284,7 @@ impl BucketLane {
                 _ => {}
             }
             self.context.awaited.remove(step);
-            self.context.outcomes().set(save, Level::Object, outcome);
+            self.context.set_outcome(save, Level::Object, outcome);
         }
         Ok(!older.is_empty())
     }
@@ -406,7 +406,7 @@ impl BucketLane {
             StepOutcome::GivenUp(_) => add(&counters.object_failed, 1),
         }
         if let Some(save) = save {
-            self.context.outcomes().set(
+            self.context.set_outcome(
                 &save,
                 Level::Object,
                 Outcome::of(step, None, Some(outcome.clone())),

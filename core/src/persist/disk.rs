@@ -37,7 +37,7 @@ use std::{
 pub(crate) use self::capacity::Capacity;
 use self::{checksum::ChunkCheck, replica::DiskReplica, unreplicated::OwnReport};
 use super::{
-    activity,
+    PersistStart, activity,
     context::PersistContext,
     disk_replicas::stand_in::StandIn,
     finish::Finish,
@@ -155,15 +155,19 @@ pub(super) struct DiskLane {
 }
 
 impl DiskLane {
-    /// `parent_waits`: the checkpoint that this start resumed from is not sealed on disk.
     pub(super) fn new(
         context: Arc<PersistContext>,
         shards: Arc<RamShards>,
         peers: Option<Arc<PeerLane>>,
-        parent_waits: bool,
+        start: &PersistStart,
     ) -> Self {
-        let state = Mutex::new(DiskState { parent_waits, ..DiskState::default() });
-        let (replica, stand_in, rescue, failures) = Default::default();
+        let target = start.disk_replicas.clone().filter(|_| !context.is_bucket_only());
+        let replica = peers.clone().zip(target);
+        let replica =
+            replica.map(|(peers, target)| DiskReplica::new(context.clone(), peers, target));
+        let state =
+            Mutex::new(DiskState { parent_waits: start.parent_waits, ..DiskState::default() });
+        let (stand_in, rescue, failures) = Default::default();
         Self { context, shards, peers, replica, stand_in, state, rescue, failures }
     }
 
@@ -209,7 +213,7 @@ impl DiskLane {
             self.shards.lock().shards.range(..=chosen).map(|(_, shard)| shard.clone()).collect();
         for shard in held.iter().filter(|shard| self.context.is_own(&shard.key)) {
             if self.is_sealed(&shard.key).unwrap_or(false) {
-                self.context.outcomes().set(&shard.save, Level::Disk, Outcome::Reached);
+                self.context.set_outcome(&shard.save, Level::Disk, Outcome::Reached);
             }
         }
     }
@@ -380,7 +384,7 @@ impl DiskLane {
             add(&counters.disk_bytes, shard.payload.len);
             add_time(&counters.disk_ns, self.context.clock.monotonic().saturating_sub(begun));
         }
-        self.context.outcomes().set(&shard.save, Level::Disk, Outcome::ShardArrived);
+        self.context.set_outcome(&shard.save, Level::Disk, Outcome::ShardArrived);
         self.context.decisions.topology.expect_news();
         Ok(())
     }
@@ -540,7 +544,7 @@ impl DiskLane {
         let (before, removed, newest) = {
             let mut shards = self.shards.lock();
             if let Some(save) = shards.take_for_disk(step) {
-                self.context.outcomes().set(&save, Level::Disk, Outcome::Reached);
+                self.context.set_outcome(&save, Level::Disk, Outcome::Reached);
             }
             shards.failed = shards.failed.split_off(&step);
             let (before, chosen) = {

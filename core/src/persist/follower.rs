@@ -27,7 +27,7 @@ impl Persister {
     pub(crate) fn follow(&self, save: &Save) {
         self.mark_late();
         self.mark_due(save);
-        self.context.outcomes().set(save, Level::Staged, Outcome::Reached);
+        self.context.set_outcome(save, Level::Staged, Outcome::Reached);
         let old = {
             let mut shards = self.shards.lock();
             shards.unchecked = true;
@@ -37,7 +37,7 @@ impl Persister {
         };
         if let Some((_, old)) = old {
             let why = format!("this process already waits for {WATCHED_MAX} newer steps");
-            self.context.outcomes().set(&old, Level::Ram, Outcome::Failed(why));
+            self.context.set_outcome(&old, Level::Ram, Outcome::Failed(why));
         }
         self.context.notifier.notify();
     }
@@ -60,9 +60,9 @@ impl Persister {
         for save in &open {
             moved |= self.watch_in_ram(save)?;
             if save.is_open() && !save.is_pending(Level::Ram) {
-                let outcomes = self.context.outcomes();
-                moved |= outcomes.set(save, Level::Peer, self.watch_on_peers(save)?);
-                moved |= outcomes.set(save, Level::Disk, self.watch_on_disk(save, carried)?);
+                moved |= self.context.set_outcome(save, Level::Peer, self.watch_on_peers(save)?);
+                moved |=
+                    self.context.set_outcome(save, Level::Disk, self.watch_on_disk(save, carried)?);
             }
         }
         let mut shards = self.shards.lock();
@@ -71,7 +71,7 @@ impl Persister {
             let stays = save.is_open() || Some(*step) == newest;
             if !stays && save.is_pending(Level::Disk) {
                 // The step is not due for disk.
-                self.context.outcomes().set(save, Level::Disk, Outcome::Passed(*step));
+                self.context.set_outcome(save, Level::Disk, Outcome::Passed(*step));
             }
             stays
         });
@@ -108,7 +108,7 @@ impl Persister {
         };
         let why = match (outcome, newer) {
             (Some(StepOutcome::Complete), _) => {
-                self.context.outcomes().set(save, Level::Ram, Outcome::Reached);
+                self.context.set_outcome(save, Level::Ram, Outcome::Reached);
                 self.shards.set_newest(&mut self.shards.lock(), key);
                 return Ok(true);
             }
@@ -127,7 +127,7 @@ impl Persister {
                 return Ok(false);
             }
         };
-        Ok(self.context.outcomes().set(save, Level::Ram, Outcome::Failed(why)))
+        Ok(self.context.set_outcome(save, Level::Ram, Outcome::Failed(why)))
     }
 
     fn watch_on_peers(&self, save: &Save) -> Result<Outcome<'static>> {

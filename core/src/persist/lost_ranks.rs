@@ -142,7 +142,7 @@ impl Persister {
         match self.take_part(&bucket.rescue, &bucket.finish(&key), &survivors, copy) {
             Ok(false) => {}
             Ok(true) => {
-                context.outcomes().set_upload(step, Outcome::Reached);
+                context.set_upload_outcome(step, Outcome::Reached);
                 context.apply(Event::Arrived(Level::Object, step));
                 context.notifier.notify();
             }

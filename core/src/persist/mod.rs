@@ -129,12 +129,9 @@ impl Persister {
         let context = Arc::new(context);
         let shards = Arc::new(RamShards::new(context.clone(), std::mem::take(&mut start.shards)));
         let bucket = BucketLane::new(context.clone(), shards.clone(), &start);
-        let peers = start
-            .peers
-            .map(|target| Arc::new(PeerLane::new(context.clone(), shards.clone(), target)));
-        let disk =
-            DiskLane::new(context.clone(), shards.clone(), peers.clone(), start.parent_waits);
-        let disk = disk.with_replicas(start.disk_replicas);
+        let target = start.peers.take();
+        let peers = target.map(|it| Arc::new(PeerLane::new(context.clone(), shards.clone(), it)));
+        let disk = DiskLane::new(context.clone(), shards.clone(), peers.clone(), &start);
         let (pace, own_write, received, probe) = Default::default();
         let persister =
             Self { context, shards, disk, peers, bucket, pace, own_write, received, probe };
@@ -217,7 +214,7 @@ impl Persister {
 
     /// Marks in `save` the tiers that the step is due for, and fails the levels that it will never reach.
     pub(crate) fn mark_due(&self, save: &Save) {
-        self.context.outcomes().mark_due(save, self.peers.as_ref().map(|peers| peers.replicas()));
+        self.context.mark_due(save, self.peers.as_ref().map(|peers| peers.replicas()));
     }
 
     /// Adds a shard that is about to be published in RAM, before anybody can see its manifest.
@@ -236,7 +233,7 @@ impl Persister {
             let mut shards = self.shards.lock();
             if let Some(shard) = shards.shards.get_mut(&step) {
                 shard.published = true;
-                self.context.outcomes().set(&shard.save, Level::Ram, Outcome::ShardArrived);
+                self.context.set_outcome(&shard.save, Level::Ram, Outcome::ShardArrived);
             }
             shards.unchecked = true;
         }
@@ -407,7 +404,7 @@ impl Persister {
             match completeness {
                 Completeness::Complete => {
                     self.was_completed(step.0);
-                    self.context.outcomes().apply_marks(step.0);
+                    self.context.apply_marks(step.0);
                 }
                 // One rank recorded it, so it holds for all.
                 Completeness::GivenUp(why) => self.shards.fail_incomplete(&shard, why),

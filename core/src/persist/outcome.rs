@@ -50,19 +50,9 @@ impl Outcome<'_> {
     }
 }
 
-/// See the module's documentation.
-#[derive(Clone, Copy)]
-pub(super) struct Outcomes<'a>(&'a PersistContext);
-
 impl PersistContext {
-    pub(super) fn outcomes(&self) -> Outcomes<'_> {
-        Outcomes(self)
-    }
-}
-
-impl Outcomes<'_> {
     /// False if the level stays open. The shards may be locked.
-    pub(super) fn set(self, save: &Save, level: Level, outcome: Outcome<'_>) -> bool {
+    pub(super) fn set_outcome(&self, save: &Save, level: Level, outcome: Outcome<'_>) -> bool {
         let step = save.step();
         let skipped = |why: &str| Error::Skipped { step: Step(step), why: why.into() };
         match outcome {
@@ -76,11 +66,10 @@ impl Outcomes<'_> {
             Outcome::Bypassed(why) => save.fail_on_disk_only(&level.not_reached(step, &why)),
             Outcome::Skipped(why) => save.fail(level, &skipped(&why)),
             Outcome::Passed(newer) => {
-                let has_level = level != Level::Disk || !self.0.is_bucket_only();
+                let has_level = level != Level::Disk || !self.is_bucket_only();
                 if has_level && save.is_pending(level) {
                     let error = skipped(&self.report_passed(save, level, newer));
-                    if level == Level::Disk
-                        && self.0.ask(|plan| plan.is_uploaded_without_seal(step))
+                    if level == Level::Disk && self.ask(|plan| plan.is_uploaded_without_seal(step))
                     {
                         save.fail_on_disk_only(&error);
                     } else {
@@ -105,30 +94,29 @@ impl Outcomes<'_> {
     }
 
     /// Counts a step that a tier has passed although it was due, and returns why it was passed.
-    fn report_passed(self, save: &Save, level: Level, newer: u64) -> String {
-        let Self(context) = self;
+    fn report_passed(&self, save: &Save, level: Level, newer: u64) -> String {
         let step = save.step();
-        let minutes = context.ask(|plan| plan.upload_minutes());
-        let counters = &context.event_log.counters;
+        let minutes = self.ask(|plan| plan.upload_minutes());
+        let counters = &self.event_log.counters;
         match (level, minutes) {
-            (Level::Disk, _) if context.ask(|plan| plan.is_due_for_disk(step)) => {
+            (Level::Disk, _) if self.ask(|plan| plan.is_due_for_disk(step)) => {
                 add(&counters.disk_passed_over, 1);
-                if let Some(reason) = context.ask(|plan| plan.why_kept(Lane::Disk, step)) {
+                if let Some(reason) = self.ask(|plan| plan.why_kept(Lane::Disk, step)) {
                     let what = format!(
                         "the disk skips it, because step {newer} could not wait any longer: check the \
                          disk with `tierkeep doctor`"
                     );
-                    context.warn_not_kept(step, reason, &what);
+                    self.warn_not_kept(step, reason, &what);
                 }
                 format!(
                     "skipped for disk because the disk is slower than the saves, and step {newer} is newer"
                 )
             }
-            (Level::Disk, _) if context.ledger().marks.is_left_out(Lane::Disk, step) => {
+            (Level::Disk, _) if self.ledger().marks.is_left_out(Lane::Disk, step) => {
                 "skipped for disk by every=\"auto\"".into()
             }
             (Level::Disk, _) => {
-                format!("skipped for disk because disk_every = {}", context.config.disk_every)
+                format!("skipped for disk because disk_every = {}", self.config.disk_every)
             }
             (Level::Object, Some(minutes)) if !save.is_due(level) => {
                 format!("skipped for the bucket because object_every_minutes = {minutes}")
@@ -144,40 +132,43 @@ impl Outcomes<'_> {
 
     /// Marks in `save` the tiers that the step is due for, and fails the levels that it will never reach.
     /// `replicas` is `None` without other nodes.
-    pub(super) fn mark_due(self, save: &Save, replicas: Option<usize>) {
+    pub(super) fn mark_due(&self, save: &Save, replicas: Option<usize>) {
         match replicas {
             None => self.leave_out(save, Level::Peer, "because this node has no agent with peers"),
             Some(0) => self.leave_out(save, Level::Peer, "because replicas = 0"),
             Some(_) => save.set_due(Level::Peer),
         }
-        if self.0.ask(|plan| plan.is_due_for_disk(save.step())) {
+        if self.ask(|plan| plan.is_due_for_disk(save.step())) {
             save.set_due(Level::Disk);
         }
-        if self.0.is_bucket_only() {
+        if self.is_bucket_only() {
             save.lack_disk();
         }
         self.mark_due_for_bucket(save);
     }
 
-    fn leave_out(self, save: &Save, level: Level, why: &str) {
-        self.set(save, level, Outcome::Skipped(format!("skipped for {} {why}", level.in_words())));
+    fn leave_out(&self, save: &Save, level: Level, why: &str) {
+        self.set_outcome(
+            save,
+            level,
+            Outcome::Skipped(format!("skipped for {} {why}", level.in_words())),
+        );
     }
 
-    fn mark_due_for_bucket(self, save: &Save) {
-        let Self(context) = self;
-        let config = &context.config;
+    fn mark_due_for_bucket(&self, save: &Save) {
+        let config = &self.config;
         let Some(bucket) = &config.bucket else {
             return self.leave_out(save, Level::Object, "because the run has none");
         };
         let step = save.step();
-        let ledger = context.ledger();
+        let ledger = self.ledger();
         let is_final = ledger.plan().may_reopen_last() && ledger.schedule.is_last(step);
         let is_marked = ledger.marks.is_due(Lane::Bucket, step);
         let is_due = ledger.plan().is_due_for_bucket(step);
         let is_certain = ledger.plan().is_certain_for_bucket(step);
         drop(ledger);
         if is_final || is_marked {
-            save.reopen_bucket(if context.is_bucket_only() { Level::Ram } else { Level::Disk });
+            save.reopen_bucket(if self.is_bucket_only() { Level::Ram } else { Level::Disk });
         }
         // The leader's metric is known here when the step is complete in RAM.
         let may_become_best = config.keep_best.is_some()
@@ -195,40 +186,40 @@ impl Outcomes<'_> {
             if is_certain || (is_due && is_final) {
                 save.set_due(Level::Object);
             }
-            context.awaited.lock().saves.insert(step, save.clone());
+            self.awaited.lock().saves.insert(step, save.clone());
         }
     }
 
     /// Called when `step` is complete in RAM, so that all ranks' marks of it are known.
-    pub(super) fn apply_marks(self, step: u64) {
-        let undecided = self.0.awaited.get(step).filter(|save| !save.is_due(Level::Object));
-        if !self.0.ask(|plan| plan.is_due_for_bucket(step)) {
-            self.0.awaited.remove(step);
+    pub(super) fn apply_marks(&self, step: u64) {
+        let undecided = self.awaited.get(step).filter(|save| !save.is_due(Level::Object));
+        if !self.ask(|plan| plan.is_due_for_bucket(step)) {
+            self.awaited.remove(step);
         }
         if let Some(save) = undecided {
             self.mark_due_for_bucket(&save);
         }
     }
 
-    /// The same as [`set`](Self::set) for the save that waits for the upload of `step`, if one does.
-    pub(super) fn set_upload(self, step: u64, outcome: Outcome<'_>) {
-        if let Some(save) = self.0.awaited.get(step) {
-            self.set(&save, Level::Object, outcome);
+    /// The same as [`set_outcome`](Self::set_outcome) for the save that waits for the upload of `step`, if one does.
+    pub(super) fn set_upload_outcome(&self, step: u64, outcome: Outcome<'_>) {
+        if let Some(save) = self.awaited.get(step) {
+            self.set_outcome(&save, Level::Object, outcome);
         }
     }
 
     /// Fails the saves `in_slots`, and those that wait for the bucket.
-    pub(super) fn end_all<'s>(
-        self,
+    pub(super) fn end_saves<'s>(
+        &self,
         in_slots: impl Iterator<Item = &'s Save>,
         fenced: Option<&Error>,
     ) {
         for save in in_slots {
-            self.set(save, Level::Ram, Outcome::Ended(fenced));
+            self.set_outcome(save, Level::Ram, Outcome::Ended(fenced));
         }
-        let uploads = std::mem::take(&mut self.0.awaited.lock().saves);
+        let uploads = std::mem::take(&mut self.awaited.lock().saves);
         for save in uploads.values() {
-            self.set(save, Level::Object, Outcome::Ended(fenced));
+            self.set_outcome(save, Level::Object, Outcome::Ended(fenced));
         }
     }
 }

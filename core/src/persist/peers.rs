@@ -333,7 +333,7 @@ impl PeerLane {
         }
         // Older steps cannot be chosen any more.
         for save in &older {
-            self.context.outcomes().set(save, Level::Peer, Outcome::Passed(step));
+            self.context.set_outcome(save, Level::Peer, Outcome::Passed(step));
         }
         Ok(true)
     }
@@ -363,7 +363,7 @@ impl PeerLane {
                 self.context.decisions.progress.report_held(step, rank, parity.as_deref())?;
                 // With parity, this rank's shard is safe only after the other nodes have reported too.
                 if let Some(shard) = self.shards.get(step).filter(|_| !has_parity) {
-                    self.context.outcomes().set(&shard.save, Level::Peer, Outcome::ShardArrived);
+                    self.context.set_outcome(&shard.save, Level::Peer, Outcome::ShardArrived);
                 }
                 let mut state = locked(&self.state);
                 state.has_parity = has_parity;

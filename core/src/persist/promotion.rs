@@ -79,7 +79,7 @@ impl Persister {
             self.mark_due(save);
             if self.in_bucket() == Some(step) {
                 // Another rank has promoted it earlier.
-                self.context.outcomes().set(save, Level::Object, Outcome::Reached);
+                self.context.set_outcome(save, Level::Object, Outcome::Reached);
             }
         }
         if self.context.is_bucket_only() && shards.complete_steps().any(|complete| complete == step)

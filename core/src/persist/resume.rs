@@ -20,7 +20,6 @@ impl Persister {
     /// running, so whatever they report from here on reaches the save.
     pub(crate) fn resume_waiting(&self, save: &Save) -> Result<()> {
         let step = save.step();
-        let outcomes = self.context.outcomes();
         if self.bucket.is_some() {
             self.context.awaited.lock().doubtful.insert(step);
         }
@@ -34,29 +33,33 @@ impl Persister {
         let chosen = self.disk.chosen().filter(|_| !is_open);
         let is_sealed = self.disk.is_sealed(&self.context.key_of(step))?;
         if is_sealed {
-            outcomes.set(save, Level::Ram, Outcome::Reached);
-            outcomes.set(save, Level::Disk, Outcome::Reached);
+            self.context.set_outcome(save, Level::Ram, Outcome::Reached);
+            self.context.set_outcome(save, Level::Disk, Outcome::Reached);
         } else if let Some(why) = self.disk.why_failed(step)? {
-            outcomes.set(save, Level::Disk, Outcome::Failed(why));
+            self.context.set_outcome(save, Level::Disk, Outcome::Failed(why));
         }
-        outcomes.set(save, Level::Peer, self.outcome_on_peers(save, is_complete.is_some())?);
+        self.context.set_outcome(
+            save,
+            Level::Peer,
+            self.outcome_on_peers(save, is_complete.is_some())?,
+        );
         if let Some(is_complete) = is_complete {
-            outcomes.set(
+            self.context.set_outcome(
                 save,
                 Level::Ram,
                 if is_complete { Outcome::Reached } else { Outcome::ShardArrived },
             );
             if let Some(StepOutcome::GivenUp(why)) = self.context.decisions.was_in_ram(step)? {
-                outcomes.set(save, Level::Ram, Outcome::Failed(why.text));
+                self.context.set_outcome(save, Level::Ram, Outcome::Failed(why.text));
             }
-            outcomes.set(save, Level::Disk, Outcome::of(step, chosen, None));
+            self.context.set_outcome(save, Level::Disk, Outcome::of(step, chosen, None));
             self.context.notifier.notify();
         } else if !is_sealed && !is_unreplicated {
             // Its slot was reused, so the step was complete before, or had failed.
             let implied = (self.context.config.savers.len() == 1).then_some(StepOutcome::Complete);
             let recorded = self.context.decisions.was_in_ram(step)?.or(implied);
-            outcomes.set(save, Level::Ram, Outcome::of(step, None, recorded));
-            outcomes.set(save, Level::Ram, Outcome::Forgotten);
+            self.context.set_outcome(save, Level::Ram, Outcome::of(step, None, recorded));
+            self.context.set_outcome(save, Level::Ram, Outcome::Forgotten);
         }
         Ok(())
     }
@@ -67,7 +70,7 @@ impl Persister {
         let is_unreplicated = self.disk.is_unreplicated(save.step());
         if is_unreplicated {
             shards.watched.insert(save.step(), save.clone());
-            self.context.outcomes().set(save, Level::Ram, Outcome::Reached);
+            self.context.set_outcome(save, Level::Ram, Outcome::Reached);
         }
         is_unreplicated
     }

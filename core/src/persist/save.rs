@@ -306,7 +306,7 @@ impl Save {
             Level::Disk => stages.at(Level::Disk).is_due || !stages.at(Level::Object).is_due,
             Level::Peer | Level::Object => stages.at(level).is_due,
         };
-        let mut reached = |level| match stages.stage(level, false) {
+        let reached = |level| match stages.stage(level, false) {
             Stage::Reached => true,
             Stage::Pending => false,
             Stage::Failed(e) => {
@@ -317,11 +317,8 @@ impl Save {
                 false
             }
         };
-        let staged = reached(Level::Staged);
-        let ram = reached(Level::Ram);
-        let peer = reached(Level::Peer);
-        let disk = reached(Level::Disk);
-        let object = reached(Level::Object);
+        let [staged, ram, peer, disk, object] =
+            [Level::Staged, Level::Ram, Level::Peer, Level::Disk, Level::Object].map(reached);
         Progress {
             bytes: stages.bytes,
             peer_bytes: stages.at(Level::Peer).bytes,

@@ -147,7 +147,7 @@ impl RamShards {
     /// Reports an outcome to the save of `step`, if a slot still has its shard.
     pub(super) fn set_outcome(&self, step: u64, level: Level, outcome: Outcome<'_>) {
         if let Some(shard) = self.get(step) {
-            self.context.outcomes().set(&shard.save, level, outcome);
+            self.context.set_outcome(&shard.save, level, outcome);
         }
     }
 
@@ -155,7 +155,7 @@ impl RamShards {
     pub(super) fn set_complete(&self, state: &mut ShardState, step: u64) {
         let Some(shard) = state.shards.get_mut(&step) else { return };
         shard.complete = true;
-        self.context.outcomes().set(&shard.save, Level::Ram, Outcome::Reached);
+        self.context.set_outcome(&shard.save, Level::Ram, Outcome::Reached);
         let key = shard.key.clone();
         self.set_newest(state, key);
         // Before the shards are unlocked: a close in between would find nothing left to wait for.
@@ -231,7 +231,7 @@ impl RamShards {
     /// Tells the waiters of a shard whose slot was reused which levels it will not reach any more.
     pub(super) fn report_removed(&self, shard: &Shard, newer: u64) {
         if !shard.complete {
-            let set = |outcome| _ = self.context.outcomes().set(&shard.save, Level::Ram, outcome);
+            let set = |outcome| _ = self.context.set_outcome(&shard.save, Level::Ram, outcome);
             let fail = |why| self.fail_save(shard, format!("{why}, and step {newer} is complete"));
             match self.completeness(&shard.key) {
                 Ok(Completeness::Complete) => set(Outcome::Reached),
@@ -247,9 +247,9 @@ impl RamShards {
             }
         }
         if !self.lock().watched.contains_key(&shard.key.step.0) {
-            self.context.outcomes().set(&shard.save, Level::Disk, Outcome::Passed(newer));
+            self.context.set_outcome(&shard.save, Level::Disk, Outcome::Passed(newer));
         }
-        self.context.outcomes().set(&shard.save, Level::Peer, Outcome::Passed(newer));
+        self.context.set_outcome(&shard.save, Level::Peer, Outcome::Passed(newer));
     }
 
     /// Fails the oldest step that other ranks have not completed in RAM, except for `on_disk`, which is
@@ -286,13 +286,13 @@ impl RamShards {
     fn fail_save(&self, shard: &Shard, why: String) {
         let error = Error::Skipped { step: shard.key.step, why: why.clone() };
         self.context.event_log.error("incomplete", Some(shard.key.step.0), error.to_string());
-        self.context.outcomes().set(&shard.save, Level::Ram, Outcome::Failed(why));
+        self.context.set_outcome(&shard.save, Level::Ram, Outcome::Failed(why));
     }
 
     /// Fails every save that somebody still waits for, because the checkpointer was closed or, with
     /// `fenced`, because of that error.
     pub(super) fn fail_all(&self, fenced: Option<&Error>) {
-        self.context.outcomes().end_all(self.lock().saves(), fenced);
+        self.context.end_saves(self.lock().saves(), fenced);
     }
 
     /// Ends this start's work, because a newer start has begun. Returns the error that its saves get.

@@ -99,20 +99,13 @@ pub(crate) fn clear_strangers(ram: &dyn Tier, config: &Config, keep: &[Checkpoin
 }
 
 fn try_to_clear(ram: &dyn Tier, config: &Config, keep: &[CheckpointKey]) -> Result<()> {
-    for rank in strangers(ram, config)? {
+    for rank in ranks_in(ram)?.into_iter().filter(|rank| !config.savers.contains(&rank.0)) {
         // A rank that is alive is of an older start, which will end.
         if let Some(_lock) = Ownership::if_free(&rank_lock(&config.home(), rank))? {
             clear(ram, rank, keep)?;
         }
     }
     Ok(())
-}
-
-/// Ranks that have files in this node's RAM, but are not among those that save.
-fn strangers(ram: &dyn Tier, config: &Config) -> Result<BTreeSet<Rank>> {
-    let mut ranks = ranks_in(ram)?;
-    ranks.retain(|rank| !config.savers.contains(&rank.0));
-    Ok(ranks)
 }
 
 /// Ranks that have files in this node's RAM.

@@ -51,7 +51,7 @@ impl BucketLane {
             Ok(()) => {
                 let mut state = locked(&self.state);
                 state.trouble = None;
-                self.context.outcomes().set_upload(step, Outcome::ShardArrived);
+                self.context.set_upload_outcome(step, Outcome::ShardArrived);
                 if let Some(now) = state.now.as_mut().filter(|now| now.step == step) {
                     now.own_done = true;
                 }

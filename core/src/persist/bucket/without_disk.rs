@@ -24,10 +24,6 @@ const OVERTAKEN: &str =
     "the disk is slower than the saves, and a newer step replaced this one in RAM";
 
 impl BucketLane {
-    pub(super) fn is_not_on_disk(&self, step: u64) -> bool {
-        self.source(step) == Source::Substitute
-    }
-
     pub(super) fn source(&self, step: u64) -> Source {
         self.context.ledger().bucket.source(step)
     }
@@ -70,7 +66,7 @@ impl BucketLane {
     pub(super) fn report_failure(&self, step: u64, error: &Error) {
         let log = &self.context.event_log;
         let text = error.to_string();
-        if self.is_not_on_disk(step) {
+        if self.source(step) == Source::Substitute {
             self.failures.report(log, "object_failed", Some(step), &text)
         } else {
             log.error("object_failed", Some(step), text)

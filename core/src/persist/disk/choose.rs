@@ -131,7 +131,7 @@ impl DiskLane {
         let skipped = shards.shards.range(..step).filter(|(other, _)| is_skipped(**other));
         let skipped: Vec<Save> = skipped.map(|(_, shard)| shard.save.clone()).collect();
         drop(shards);
-        self.context.outcomes().apply_marks(step);
+        self.context.apply_marks(step);
         if let Some(old) = old {
             let key = self.context.key_of(old);
             if self.is_sealed(&key)? {
@@ -141,7 +141,7 @@ impl DiskLane {
             }
         }
         for save in &skipped {
-            self.context.outcomes().set(save, Level::Disk, Outcome::Passed(step));
+            self.context.set_outcome(save, Level::Disk, Outcome::Passed(step));
         }
         let backlog = self.context.backlog_for_disk().into_iter();
         backlog.filter(|other| *other < step).for_each(|other| self.skip_backlog(other, step));
@@ -180,7 +180,7 @@ impl DiskLane {
             (shards.shards.get(&step).cloned(), shards.newest_step())
         };
         if let Some(shard) = in_slot {
-            self.context.outcomes().set(&shard.save, Level::Disk, Outcome::Passed(newest));
+            self.context.set_outcome(&shard.save, Level::Disk, Outcome::Passed(newest));
         } else if is_in_backlog {
             self.skip_backlog(step, newest);
         }
@@ -190,6 +190,6 @@ impl DiskLane {
     /// A step of the backlog is not written, because `newer` cannot wait.
     fn skip_backlog(&self, step: u64, newer: u64) {
         self.context.apply(Event::LeftBacklog(step..step + 1));
-        self.context.outcomes().set(&Save::new(step), Level::Disk, Outcome::Passed(newer));
+        self.context.set_outcome(&Save::new(step), Level::Disk, Outcome::Passed(newer));
     }
 }

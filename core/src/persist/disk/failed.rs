@@ -78,7 +78,7 @@ impl DiskLane {
         let outcome =
             if goes_on { Outcome::Bypassed(why.into()) } else { Outcome::Failed(why.into()) };
         if let Some(save) = self.shards.lock().take_for_disk(step) {
-            self.context.outcomes().set(&save, Level::Disk, outcome);
+            self.context.set_outcome(&save, Level::Disk, outcome);
         }
     }
 

@@ -103,7 +103,7 @@ impl DiskLane {
 
     fn fail_without_round(&self, step: u64, why: &str) {
         let cause = locked(&self.state).full.cause.clone();
-        self.context.outcomes().apply_marks(step);
+        self.context.apply_marks(step);
         self.fail_save(step, cause.as_deref().unwrap_or(why));
         self.context.apply(Event::Failed(Level::Disk, step));
         self.context.notifier.notify();

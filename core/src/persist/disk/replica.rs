@@ -64,17 +64,6 @@ struct Wait {
 }
 
 impl DiskLane {
-    /// The same lane, which also gets disk replicas.
-    pub(in crate::persist) fn with_replicas(self, target: Option<DiskReplicaTarget>) -> Self {
-        let target = target.filter(|_| !self.context.is_bucket_only());
-        let replica = self.peers.clone().zip(target).map(|(peers, target)| {
-            let context = self.context.clone();
-            let (joined, state) = Default::default();
-            DiskReplica { context, peers, target, joined, state }
-        });
-        Self { replica, ..self }
-    }
-
     /// What this lane is doing, for the slot of `key`. A shard that is written needs no slot while it waits
     /// for the disk replicas of all ranks, or for their replicas in RAM.
     pub(in crate::persist) fn view_of(&self, key: &CheckpointKey) -> LaneView {
@@ -105,6 +94,14 @@ impl DiskLane {
 }
 
 impl DiskReplica {
+    pub(super) fn new(
+        context: Arc<PersistContext>,
+        peers: Arc<PeerLane>,
+        target: DiskReplicaTarget,
+    ) -> Self {
+        Self { context, peers, target, joined: OnceLock::new(), state: Mutex::default() }
+    }
+
     /// Why the run has no disk replicas, if it has none.
     fn why_off(&self) -> Option<&'static str> {
         let config = &self.context.config;

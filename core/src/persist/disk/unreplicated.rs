@@ -191,7 +191,7 @@ impl DiskLane {
         self.context.apply(Event::Superseded(step));
         if let Some(save) = shards.take_for_disk(step) {
             let newer = self.chosen().unwrap_or(step);
-            self.context.outcomes().set(&save, Level::Disk, Outcome::Passed(newer));
+            self.context.set_outcome(&save, Level::Disk, Outcome::Passed(newer));
         }
         drop(shards);
         self.retain();

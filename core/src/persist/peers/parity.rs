@@ -74,11 +74,8 @@ impl PeerLane {
                 Err(e) => e,
             };
             self.context.lifecycle.check()?;
-            if patience
-                .get_or_insert_with(|| Deadline::after(clock, PATIENCE))
-                .left(clock)
-                .is_none()
-            {
+            let patience = patience.get_or_insert_with(|| Deadline::after(clock, PATIENCE));
+            if patience.left(clock).is_none() {
                 self.set_trouble(true);
             }
             if deadline.left(clock).is_none() {
