@@ -201,7 +201,7 @@ impl PersistContext {
         }
     }
 
-    /// The same as [`set_outcome`](Self::set_outcome) for the save that waits for the upload of `step`, if one does.
+    /// Reports `outcome` to the save that waits for the upload of `step`, if one does.
     pub(super) fn set_upload_outcome(&self, step: u64, outcome: Outcome<'_>) {
         if let Some(save) = self.awaited.get(step) {
             self.set_outcome(&save, Level::Object, outcome);

@@ -200,7 +200,8 @@ impl DiskReplica {
         if let Some(why) = self.why_off().or(locked(&self.state).is_shared.then_some(SHARED)) {
             return Err(Error::invalid(why));
         }
-        let (key, ranks) = (context.key_of(step), context.own_shards(step)?);
+        let key = context.key_of(step);
+        let ranks = context.own_shards(step)?;
         if context.is_earlier(step) {
             // The other node reads them here, and this rank may never have had them.
             ranks.iter().try_for_each(|rank| context.bring_here(&key, *rank).map(drop))?;
