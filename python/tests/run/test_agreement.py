@@ -50,7 +50,9 @@ def test_store_that_is_cut_off_holds_up_no_scheduled_save(monkeypatch):
         assert is_reachable.wait(60)
         return store.put_if_absent(key, text)
 
-    monkeypatch.setattr(entries, "store_of", lambda *_: SimpleNamespace(put_if_absent=put_if_absent))
+    monkeypatch.setattr(
+        entries, "store_of", lambda *_: SimpleNamespace(put_if_absent=put_if_absent)
+    )
     handle = SimpleNamespace(attempt_name=lambda: "first")
     rank = _agreement.Agreement(SimpleNamespace(rank=1, world_size=2, handle=handle, opened=handle))
     for step in range(100):
