@@ -163,6 +163,10 @@ impl Network for Detour {
         self.is_split.load(Ordering::Acquire)
     }
 
+    fn may_be_cut_off(&self, node: &str) -> bool {
+        locked(&self.suspects).get(node).is_none_or(Duration::is_zero)
+    }
+
     fn push(&self, to: &str, ticket: &Ticket, from: &dyn Source, all: &Chunks<'_>) -> Result<()> {
         self.note(to, self.network.push(to, ticket, from, all))
     }

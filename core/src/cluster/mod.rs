@@ -103,6 +103,11 @@ pub trait Network: Send + Sync + std::fmt::Debug {
         false
     }
 
+    /// Whether `node`, which gossip misses, may yet turn out to be on the other side of a split.
+    fn may_be_cut_off(&self, _node: &str) -> bool {
+        false
+    }
+
     /// When this agent's certificate expires, in ms since 1970.
     fn certificate_expiry(&self) -> Option<u64> {
         None

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 from nodes_job import Job, agents, assert_nothing_is_left, cluster
-from polling import until
+from polling import TimedOutError, until
 
 import tierkeep
 
@@ -112,6 +112,10 @@ def test_steps_are_stored_while_a_firewall_separates_running_agents(lab, protoco
     job, steps = started(lab.nodes[:2], TIERKEEP_JOB_PORTS="9180"), itertools.count(100, 100)
     job.save(next(steps), "peer")
     firewall("add")
+    # SIGTERM ends a rank at once if it finds a loss. Gossip misses the other node within this time.
+    parts = "__import__('tierkeep._job.parts', fromlist=['parts_of']).parts_of(ckpt)"
+    with pytest.raises(TimedOutError):
+        until(lambda: any(job.each(f"{parts}.session.handle.find_loss([])")), within=8)
 
     def is_reported():
         job.save(next(steps), "disk")

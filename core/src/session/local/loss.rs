@@ -23,7 +23,9 @@ pub(super) fn find(
     persister: &Persister,
     suspects: &[u32],
 ) -> Result<Option<String>> {
-    if let Some(node) = persister.lost_node() {
+    let is_certain =
+        |node: &String| storage.peers.iter().all(|it| !it.network.may_be_cut_off(node));
+    if let Some(node) = persister.lost_node().filter(is_certain) {
         return Ok(Some(format!("node {node}")));
     }
     if let Some(rank) = persister.decisions().lost_rank()?.filter(|it| *it != storage.config.rank) {
