@@ -387,4 +387,6 @@ def test_exception_reaches_the_script_while_the_file_server_hangs(
     with outage(lab, seconds_max=150):
         job.each("ckpt.step(2, state).step")
         assert job.each("fail()") == ["ValueError('a bad batch')"] * len(nodes)
+        if (nodes, agent) == ([0, 1], None):  # These ranks wait long for their agents.
+            assert all("a bad batch" in "".join(lines) for lines in job.each("logged"))
     job.kill()

@@ -14,16 +14,20 @@ This module only supplies that fact. The core decides whether a later start goes
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import logging
 import sys
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from tierkeep._run import _stop
 from tierkeep._run._session import Session
 from tierkeep.errors import TierkeepError
+
+logger = logging.getLogger("tierkeep")
 
 #: By convention, a process exits with 128 plus the number of the signal that has stopped it.
 _SIGNAL_CODES = range(129, 160)
@@ -52,6 +56,23 @@ def note_error(session: Session) -> None:
     error = sys.exc_info()[1] or getattr(sys, "last_value", None)
     if error is not None and session in _watched:
         _note(session, error)
+
+
+@contextlib.contextmanager
+def shown_after(seconds: float) -> Iterator[None]:
+    """Logs the exception that is being handled, if the block holds it back for so long. The
+    process may be killed before Python prints it.
+    """
+    error = sys.exc_info()[1]
+    text = "the job ends with %r, once it has stored its newest step"
+    timer = threading.Timer(seconds, lambda: logger.error(text, error, exc_info=error))
+    if isinstance(error, Exception):
+        with contextlib.suppress(RuntimeError):  # The error may be a lack of threads.
+            timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 def _noting_exit(original: Callable[..., Any]) -> Callable[..., Any]:

@@ -185,7 +185,8 @@ class Closer:
                 session.close(None, _ABORT_SECONDS, failed=True)
             # The resumed step counts too, because an earlier start may have left it in RAM.
             elif session.nodes.has_own_agents and (self.saves.newest or self.saves.resumed_step):
-                self._store_and_close(self.saves.saved_step())
+                with _abort.shown_after(_ABORT_SECONDS):
+                    self._store_and_close(self.saves.saved_step())
             else:
                 session.close(left, _ABORT_SECONDS, failed=True)
         except TierkeepError as trouble:
