@@ -12,7 +12,9 @@ use crate::{
     faults::BALLAST,
     job::{self, Outcome},
     os::{self, disk},
-    requeue, seeds,
+    requeue,
+    run::SAVE_WITHIN,
+    seeds,
     setup::{Keep, LARGE_SHARD, Setup},
     trial::{self, PROTECT_WITHIN, REPAIR_WITHIN, Trial},
 };
@@ -484,5 +486,22 @@ fn full_disk_holds_up_no_save_while_new_steps_get_no_parity() {
         let took = os::now() - begun;
         assert!(took < Duration::from_secs(10), "four saves took {took:?}");
         trial.check_no_data_is_lost()
+    });
+}
+
+/// Each node's only slot has the last copy of a shard that another node needs now. The leader has never
+/// learned that the step is complete, so it cannot write it to disk.
+#[test]
+fn job_with_one_slot_and_no_spare_ram_restarts_on_its_nodes_in_another_order() {
+    seeds::check(1, 1, |cluster, seed| {
+        let setup = Setup { slots: 1, replicas: 0, is_ram_tight: true, ..plain_setup(3) };
+        let mut trial = start(cluster, seed, setup)?;
+        cluster.state().weather.delay_ms = 1000;
+        let outcomes = trial.run.begin_save(Level::Staged, SAVE_WITHIN).within(SAVE_WITHIN);
+        trial.run.end_save(Level::Staged, &outcomes)?;
+        trial.run.job.kill();
+        trial.clear_faults();
+        trial.run.nodes = vec![1, 2, 0];
+        trial.restart()
     });
 }

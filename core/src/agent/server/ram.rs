@@ -12,7 +12,7 @@
 //! - Time decides only when a run is checked. A shard is freed only on evidence. A clean close frees no
 //!   replica at once, because a preempted job closes just before its node goes away.
 //! - A request evicts no more than it needs, and only what counts against the limit that it has hit.
-//! - A shard of a kept step, or one that protects a restarted job, is written to this node's disk before it
+//! - A shard of a kept step, or one that a restarted job relies on, is written to this node's disk before it
 //!   is evicted. If the disk does not take it, it stays.
 //! - A refusal names the last copies that stay, and says whether a running copy will end the shortage.
 //! - A request that fits the budget does not come here. One that does not asks a few nodes, and all nodes

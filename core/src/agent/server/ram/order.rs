@@ -40,6 +40,8 @@ pub(super) enum Reason {
     Resumed,
     /// A kept step that a restarted job has not copied to disk or to the bucket yet.
     Kept,
+    /// The step that a starting job resumes from. A rank on another node has yet to fetch this shard.
+    Unfetched,
     /// Never evicted.
     LastCopy,
 }
@@ -57,7 +59,7 @@ impl Reason {
 
     /// Whether a shard is written to this node's disk before it is evicted.
     pub(super) fn needs_disk(self) -> bool {
-        matches!(self, Self::Fallback | Self::Resumed | Self::Kept)
+        matches!(self, Self::Fallback | Self::Resumed | Self::Kept | Self::Unfetched)
     }
 
     /// For messages: why it goes or, from `Resumed` on, why it stays.
@@ -77,7 +79,7 @@ impl Reason {
             }
             Self::Resumed => "it protects a restarted job against the loss of a node",
             Self::Kept => "it may be the last copy of a kept step (pinned, best or keep_every)",
-            Self::LastCopy => "no disk and no other node is known to have it",
+            Self::Unfetched | Self::LastCopy => "no disk and no other node is known to have it",
         }
     }
 }

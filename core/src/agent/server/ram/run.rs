@@ -267,6 +267,12 @@ impl RunMemory {
         if (has_last && is_flushed) || is_starting {
             found.awaits = Some(number);
         }
+        // Ranks that have swapped their nodes may each need the memory of the other's shard.
+        for held in found.holdings.iter_mut().filter(|held| is_own && is_fetched(held)) {
+            if matches!(held.holder, Holder::Store(..)) {
+                held.reason = Reason::Unfetched;
+            }
+        }
         Ok(found)
     }
 
