@@ -26,7 +26,7 @@ use tierkeep::{
     ids::*,
     persist::save::Level,
     restore::reader::Reader,
-    testing::hooked::Hooked,
+    testing::hooked::{Hooked, Op},
     tier::TierKind,
 };
 
@@ -572,4 +572,45 @@ fn shard_moving_from_ram_to_disk_during_a_listing_counts_as_complete() {
     assert!(is_complete(&found));
     tierkeep::testing::folders::remove(places.destination().join(found.key.dir())).unwrap();
     assert!(!is_complete(&found), "it is nowhere");
+}
+
+/// A save reuses the slot, or retention deletes the step, after `tierkeep ls` has listed the tiers.
+#[test]
+fn copy_that_goes_during_a_listing_is_not_called_damaged() {
+    let places = Places::new();
+    let ckpt = places.open();
+    resume(&ckpt, &SIZES).unwrap();
+    train(&ckpt, &SIZES, [1]);
+    let reader = Reader::open(&places.destination(), Some(places.ram())).unwrap();
+    let tiers = reader.tiers();
+    let found = survey(&tiers).unwrap().remove(0);
+    close(&ckpt);
+    drop(ckpt);
+    places.wipe_ram();
+    let shard = look(&tiers, &found, None).unwrap().shards.remove(0);
+    assert_eq!(shard.good, [TierKind::Disk]);
+    assert!(shard.bad.is_empty(), "{:?}", shard.bad);
+}
+
+#[test]
+fn step_that_is_deleted_before_its_seal_holds_up_no_later_step() {
+    let places = Places::new();
+    let folder = places.destination().join(format!("{:020}", 2));
+    let ckpt = Checkpointer::open_wrapped(places.alone(), &move |tier| {
+        let folder = folder.clone();
+        Arc::new(Hooked::after(tier, move |call| {
+            let is_published = call.op == Op::Create && call.name.contains("/rank-");
+            if call.kind == TierKind::Disk && is_published && folder.exists() {
+                tierkeep::testing::folders::remove(&folder).unwrap();
+            }
+            Ok(())
+        }))
+    })
+    .unwrap();
+    resume(&ckpt, &SMALL).unwrap();
+    train(&ckpt, &SMALL, [1]);
+    let save = Model::at(0, &SMALL, 2).save(&ckpt, 2).unwrap();
+    let error = save.poll(Level::Disk, false, Duration::from_secs(10)).unwrap_err();
+    assert!(error.to_string().contains("was deleted"), "{error}");
+    train(&ckpt, &SMALL, [3]);
 }

@@ -64,7 +64,7 @@ pub struct CheckpointReport {
     /// Whether it can be restored.
     pub reach: Availability,
     /// Every rank that has a manifest in some tier, in ascending order.
-    pub(crate) shards: Vec<ShardLook>,
+    pub shards: Vec<ShardLook>,
     /// When the last rank saved, in ms since 1970 by that rank's wall clock. 0 if unknown.
     pub(crate) saved_unix_ms: u64,
     /// Metrics and tags of the lowest rank that has a good copy.
@@ -337,6 +337,7 @@ pub(crate) fn look_across(
             });
             match checked {
                 Ok(_) => shard.good.push(kind),
+                Err(_) if finder.is_gone(kind, rank) => {}
                 Err(why) => shard.bad.push(BadCopy { tier: kind, why }),
             }
         }
@@ -426,7 +427,7 @@ fn look_once(
                 rank: *rank,
                 good: good.iter().map(|copy| tiers[copy.tier].kind()).collect(),
                 bytes: copy.map_or(0, |copy| copy.manifest.payload.length),
-                bad,
+                bad: bad.into_iter().filter(|bad| !finder.is_gone(bad.tier, *rank)).collect(),
             });
         }
     }

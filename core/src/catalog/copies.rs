@@ -171,6 +171,16 @@ impl<'a> CopyFinder<'a> {
         }
     }
 
+    /// Whether the shard was deleted in the tiers of this kind since they were listed, as a running job does
+    /// all the time. A bucket's listing also has the manifests that its seal names, so those may be lost.
+    pub(super) fn is_gone(&self, kind: TierKind, rank: Rank) -> bool {
+        let mut of_kind = self.tiers.iter().filter(|tier| tier.kind() == kind);
+        let lacks = |tier: &&dyn Tier| {
+            tier.open(&self.found.key.manifest(rank)).is_err_and(|e| e.is_not_found())
+        };
+        kind != TierKind::Object && of_kind.all(lacks)
+    }
+
     fn read_checked(
         &self,
         index: usize,

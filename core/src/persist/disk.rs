@@ -442,6 +442,9 @@ impl DiskLane {
         let finish = Finish { key: &key, tier: &*self.context.disk, fence };
         match finish.seal_if_complete(&self.context.savers_of(step)?) {
             Ok(missing) if missing.is_empty() => self.was_sealed(step, &key).map(|()| true),
+            Ok(missing) if missing.contains(&self.context.config.rank) => {
+                self.give_up(step, &"its folder was deleted before it was complete".into())
+            }
             Ok(missing) => self.wait_for(step, &missing, &deadline),
             Err(Error::Broken { why, .. }) => self.give_up(step, &why.into()),
             Err(Error::Fenced { .. }) if self.context.lifecycle.is_fenced() => Ok(true),

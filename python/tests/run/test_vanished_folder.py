@@ -94,7 +94,9 @@ def test_close_raises_for_kept_steps_that_were_deleted_with_the_folder(
     if kept_by == "late pin":
         ckpt.pin(4)
     if kept_by == "bucket":
-        ckpt.save(5, state(5)).wait("object", 60)
+        fifth = ckpt.save(5, state(5))
+        fifth.wait("disk", 60)
+        fifth.wait("object", 60)
     run.rename(tmp_path / "trash")
     shutil.rmtree(tmp_path / "trash")
     save(ckpt, 6, 7, 8)
