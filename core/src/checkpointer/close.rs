@@ -95,16 +95,9 @@ impl Inner {
     pub(super) fn wait_for_copies(&self, wait: Duration) -> Result<()> {
         let context = self.context();
         let deadline = Deadline::after(&*context.clock, wait);
-        loop {
-            let seen = context.notifier.seen();
-            if self.publishing.load(Ordering::Acquire) == 0 {
-                return Ok(());
-            }
-            let Some(left) = deadline.left(&*context.clock) else {
-                return Err(deadline.passed("the copy of the state to end", ""));
-            };
-            context.notifier.wait(seen, left);
-        }
+        let has_ended = || (self.publishing.load(Ordering::Acquire) == 0).then_some(());
+        let ended = context.notifier.wait_for(&*context.clock, &deadline, has_ended);
+        ended.ok_or_else(|| deadline.passed("the copy of the state to end", ""))
     }
 
     /// Called when another handle of this process takes over the rank. Ends everything

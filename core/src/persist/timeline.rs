@@ -167,13 +167,8 @@ impl Recorder {
 
     fn wait(&self, limit: Duration, until: impl Fn(&State) -> bool) {
         let deadline = Deadline::after(&*self.clock, limit);
-        while let Some(left) = deadline.left(&*self.clock) {
-            let seen = self.changed.seen();
-            if until(&locked(&self.state)) {
-                return;
-            }
-            self.changed.wait(seen, left);
-        }
+        let ready = || until(&locked(&self.state)).then_some(());
+        self.changed.wait_for(&*self.clock, &deadline, ready);
     }
 
     fn run(&self, index: usize) {

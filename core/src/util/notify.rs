@@ -9,6 +9,8 @@ use std::{
 
 use tokio::sync::Notify;
 
+use super::clock::{Clock, Deadline};
+
 /// A counter of changes that threads can wait for.
 #[derive(Debug, Default)]
 pub struct Notifier {
@@ -39,6 +41,22 @@ impl Notifier {
         if *count == seen {
             // Notified, timed out or woken for no reason: the caller checks again in each case.
             let _ = self.changed.wait_timeout(count, timeout);
+        }
+    }
+
+    /// Calls `ready` after each change until it has a value. `None`: the deadline has passed.
+    pub(crate) fn wait_for<T>(
+        &self,
+        clock: &dyn Clock,
+        deadline: &Deadline,
+        ready: impl Fn() -> Option<T>,
+    ) -> Option<T> {
+        loop {
+            let seen = self.seen();
+            if let Some(value) = ready() {
+                return Some(value);
+            }
+            self.wait(seen, deadline.left(clock)?);
         }
     }
 

@@ -133,20 +133,15 @@ impl Holder {
             }
             writes[&id].clone()
         };
-        loop {
-            let seen = write.ended.seen();
-            if let Some(result) = write.result.get() {
-                locked(&self.0).remove(&id);
-                return match result {
-                    Ok(()) => Ok(Progress::Done),
-                    Err(e) if is_bad_source(e) => Ok(Progress::BadSource(e.chain())),
-                    Err(e) => Err(e.shared()),
-                };
-            }
-            match deadline.left(&SystemClock) {
-                Some(left) => write.ended.wait(seen, left),
-                None => return Ok(Progress::Writing(write.bytes.load(Ordering::Relaxed))),
-            }
+        let Some(result) = write.ended.wait_for(&SystemClock, deadline, || write.result.get())
+        else {
+            return Ok(Progress::Writing(write.bytes.load(Ordering::Relaxed)));
+        };
+        locked(&self.0).remove(&id);
+        match result {
+            Ok(()) => Ok(Progress::Done),
+            Err(e) if is_bad_source(e) => Ok(Progress::BadSource(e.chain())),
+            Err(e) => Err(e.shared()),
         }
     }
 }

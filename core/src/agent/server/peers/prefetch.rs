@@ -212,13 +212,7 @@ impl Prefetcher {
     /// `within`.
     pub(in crate::agent::server) fn wait_for(&self, place: &(PathBuf, u32), within: Duration) {
         let deadline = Deadline::after(&self.node.clock, within);
-        loop {
-            let seen = self.node.changed.seen();
-            if !locked(&self.ranks).contains(place) {
-                return;
-            }
-            let Some(left) = deadline.left(&self.node.clock) else { return };
-            self.node.changed.wait(seen, left);
-        }
+        let has_ended = || (!locked(&self.ranks).contains(place)).then_some(());
+        self.node.changed.wait_for(&self.node.clock, &deadline, has_ended);
     }
 }
