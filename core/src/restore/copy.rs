@@ -16,6 +16,7 @@ use crate::{
         attempt,
         availability::Availability,
         commit::{Gathered, TierListing, gather},
+        copies::has_good_copy,
         notes,
     },
     config,
@@ -51,14 +52,34 @@ pub(crate) fn spill_shard(
     key: &CheckpointKey,
     rank: Rank,
 ) -> Result<()> {
-    let listing = TierListing::of(disk, key)?;
-    if listing.deleted {
-        return Err(Error::Fenced { why: format!("{key} is being deleted at the destination") });
-    }
-    if !listing.has(rank) {
+    if needs_spill(&*ram, disk, key, rank)? {
         Reader::of(vec![ram]).shard(key, rank)?.copy_to(disk, |_, _| Ok(()))?;
     }
     disk.confirm(&key.dir()) // Another thread may have written the shard a moment ago.
+}
+
+/// Whether `disk` lacks a shard that is about to leave `ram`. A damaged copy on that disk is deleted first,
+/// if the one in RAM is good.
+pub(crate) fn needs_spill(
+    ram: &dyn Tier,
+    disk: &dyn Tier,
+    key: &CheckpointKey,
+    rank: Rank,
+) -> Result<bool> {
+    let listing = TierListing::of(disk, key)?;
+    if listing.deleted {
+        return Err(Error::Fenced { why: format!("{key} is being deleted from the disk") });
+    }
+    if !listing.has(rank) {
+        return Ok(true);
+    }
+    let is_replaced = !has_good_copy(disk, key, rank)? && has_good_copy(ram, key, rank)?;
+    if is_replaced {
+        disk.delete(&key.manifest(rank))?;
+        let mut payloads = listing.payloads.get(&rank).into_iter().flatten();
+        payloads.try_for_each(|file| disk.delete(&key.file(file)))?;
+    }
+    Ok(is_replaced)
 }
 
 /// The result of a copy.

@@ -17,13 +17,13 @@ use super::DiskLane;
 use crate::{
     catalog::{
         commit::TierListing,
-        copies::has_good_copy,
         holds::{Hold, Holds},
         survey::CheckpointListing,
     },
-    error::{Error, Result},
+    error::Result,
     format::paths::CheckpointKey,
     ids::Rank,
+    restore::copy::needs_spill,
     tier::fallback::is_broken,
     util::notify::locked,
 };
@@ -155,20 +155,11 @@ impl DiskLane {
 
     pub(in crate::persist) fn write_protected(&self, key: &CheckpointKey) -> Result<()> {
         let rank = Rank(self.context.config.rank);
-        if !TierListing::of(&*self.context.ram, key)?.has(rank) {
-            return Ok(()); // No slot has it.
-        }
-        let disk = &*self.context.disk;
         let ram = &*self.context.ram;
-        let listing = TierListing::of(disk, key)?;
-        if listing.deleted {
-            return Err(Error::Fenced { why: format!("{key} is being deleted from the disk") });
+        let is_in_slot = TierListing::of(ram, key)?.has(rank);
+        if is_in_slot && needs_spill(ram, &*self.context.disk, key, rank)? {
+            self.context.copy_to_disk(key, rank)?;
         }
-        if listing.has(rank) && !has_good_copy(disk, key, rank)? && has_good_copy(ram, key, rank)? {
-            disk.delete(&key.manifest(rank))?;
-            let mut payloads = listing.payloads.get(&rank).into_iter().flatten();
-            payloads.try_for_each(|file| disk.delete(&key.file(file)))?;
-        }
-        self.context.copy_to_disk(key, rank)
+        Ok(())
     }
 }
