@@ -42,17 +42,7 @@ impl Persister {
 /// Without an agent, frees what earlier starts left in this node's RAM for ranks that do not run here now.
 /// No other rank would reuse those slots. True if something was freed.
 pub(super) fn clear_moved(context: &PersistContext) -> bool {
-    context.is_embedded
-        && try_to_clear_moved(context).unwrap_or_else(|e| {
-            tracing::warn!("could not free the memory of ranks on other nodes: {}", e.chain());
-            false
-        })
-}
-
-fn try_to_clear_moved(context: &PersistContext) -> Result<bool> {
     let ram = &*context.ram;
-    let config = &context.config;
-    let mut freed = false;
     // A rank that has ended may have left the only copy of a step of this start, or of a newer one.
     let is_needed = |rank: Rank| -> Result<bool> {
         let mut found = survey(&[ram])?;
@@ -62,21 +52,17 @@ fn try_to_clear_moved(context: &PersistContext) -> Result<bool> {
         });
         Ok(found.iter().flat_map(|found| &found.listings).any(|listing| listing.has(rank)))
     };
-    for rank in ranks_in(ram)?.into_iter().filter(|rank| rank.0 != config.rank) {
+    let lock_if_gone = |rank: Rank| {
         let lock = live_lock(&context.ram_dir, rank);
         // An agent does not take this lock, whose file may be left from an earlier start.
         let has_agent = !lock.exists() || context.ram_dir.join(agent_rank_file(rank.0)).exists();
-        if has_agent {
-            continue;
+        if rank.0 == context.config.rank || has_agent {
+            return Ok(None);
         }
-        if let Some(_lock) = Ownership::if_free(&lock)?
-            && !is_needed(rank)?
-        {
-            clear(ram, rank, &[])?;
-            freed = true;
-        }
-    }
-    Ok(freed)
+        let Some(lock) = Ownership::if_free(&lock)? else { return Ok(None) };
+        Ok((!is_needed(rank)?).then_some(lock))
+    };
+    context.is_embedded && clear_gone(ram, &[], lock_if_gone)
 }
 
 /// If the leader runs in its trainer's process, frees the memory of such ranks on this node. An agent does
@@ -90,22 +76,28 @@ pub(super) fn clear_if_embedded(context: &PersistContext) {
 
 /// Frees the memory of ranks that the job no longer has on this node, except for their shards of `keep`.
 pub(crate) fn clear_strangers(ram: &dyn Tier, config: &Config, keep: &[CheckpointKey]) {
-    if let Err(e) = try_to_clear(ram, config, keep) {
-        tracing::warn!(
-            "could not free the memory of ranks that the job no longer has: {}",
-            e.chain()
-        );
-    }
+    clear_gone(ram, keep, |rank| {
+        // A rank that is alive is of an older start, which will end.
+        let is_saver = config.savers.contains(&rank.0);
+        if is_saver { Ok(None) } else { Ownership::if_free(&rank_lock(&config.home(), rank)) }
+    });
 }
 
-fn try_to_clear(ram: &dyn Tier, config: &Config, keep: &[CheckpointKey]) -> Result<()> {
-    for rank in ranks_in(ram)?.into_iter().filter(|rank| !config.savers.contains(&rank.0)) {
-        // A rank that is alive is of an older start, which will end.
-        if let Some(_lock) = Ownership::if_free(&rank_lock(&config.home(), rank))? {
-            clear(ram, rank, keep)?;
-        }
-    }
-    Ok(())
+/// Frees the memory of each rank whose lock `lock_if_gone` returns. True if there was one.
+fn clear_gone(
+    ram: &dyn Tier,
+    keep: &[CheckpointKey],
+    lock_if_gone: impl Fn(Rank) -> Result<Option<Ownership>>,
+) -> bool {
+    let clear_next = |freed, rank| match lock_if_gone(rank)? {
+        Some(_lock) => clear(ram, rank, keep).map(|()| true),
+        None => Ok(freed),
+    };
+    let freed = ranks_in(ram).and_then(|ranks| ranks.into_iter().try_fold(false, clear_next));
+    freed.unwrap_or_else(|e| {
+        tracing::warn!("could not free the memory of ranks that have left: {}", e.chain());
+        false
+    })
 }
 
 /// Ranks that have files in this node's RAM.
