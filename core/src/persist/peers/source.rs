@@ -9,7 +9,7 @@ use crate::{
     format::paths::CheckpointKey,
     ids::Rank,
     persist::{context::Lifecycle, save::Save},
-    tier::{Source, memory::slot::SlotPayload},
+    tier::Source,
 };
 
 /// Reading fails once the `Persister` is stopped.
@@ -18,13 +18,9 @@ pub(super) struct OwnShard<'a> {
     pub(super) rank: Rank,
     pub(super) manifest: Arc<Vec<u8>>,
     pub(super) save: Save,
-    payload: ShardBytes,
+    payload: Box<dyn Source>,
+    is_in_slot: bool,
     lifecycle: &'a Lifecycle,
-}
-
-enum ShardBytes {
-    InSlot(SlotPayload),
-    InFile(Box<dyn Source>),
 }
 
 impl PeerLane {
@@ -32,48 +28,32 @@ impl PeerLane {
     pub(super) fn own_shard(&self, step: u64, rank: Rank) -> Result<Option<OwnShard<'_>>> {
         let key = self.context.key_of(step);
         let in_slot = self.shards.get(step).filter(|shard| shard.identity.rank == rank.0);
-        let (manifest, save, payload) = match in_slot {
-            Some(shard) => (shard.manifest, shard.save, ShardBytes::InSlot(shard.payload)),
+        let is_in_slot = in_slot.is_some();
+        let (manifest, save, payload): (_, _, Box<dyn Source>) = match in_slot {
+            Some(shard) => (shard.manifest, shard.save, Box::new(shard.payload)),
             None if self.context.is_parent(step) => {
                 let here = self.context.bring_here(&key, rank)?;
                 let manifest = here.manifest_bytes().to_vec().into();
-                (manifest, Save::new(step), ShardBytes::InFile(here.open_first()?))
+                (manifest, Save::new(step), here.open_first()?)
             }
             None => return Ok(None),
         };
-        Ok(Some(OwnShard {
-            key,
-            rank,
-            manifest,
-            save,
-            payload,
-            lifecycle: &self.context.lifecycle,
-        }))
+        let lifecycle = &self.context.lifecycle;
+        Ok(Some(OwnShard { key, rank, manifest, save, payload, is_in_slot, lifecycle }))
     }
 }
 
 impl Source for OwnShard<'_> {
     fn len(&self) -> u64 {
-        match &self.payload {
-            ShardBytes::InSlot(payload) => payload.len,
-            ShardBytes::InFile(file) => file.len(),
-        }
+        self.payload.len()
     }
 
     fn file(&self) -> Option<&std::fs::File> {
-        match &self.payload {
-            ShardBytes::InSlot(payload) if !self.lifecycle.is_stopped() => {
-                Some(payload.slot.file())
-            }
-            _ => None,
-        }
+        self.payload.file().filter(|_| self.is_in_slot && !self.lifecycle.is_stopped())
     }
 
     fn read_at(&self, offset: u64, into: &mut [u8]) -> Result<()> {
         self.lifecycle.check()?;
-        match &self.payload {
-            ShardBytes::InSlot(payload) => payload.read_into(offset, into),
-            ShardBytes::InFile(file) => file.read_at(offset, into),
-        }
+        self.payload.read_at(offset, into)
     }
 }

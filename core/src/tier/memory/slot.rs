@@ -27,7 +27,7 @@ use super::{
 use crate::{
     error::{Context, Error, Result},
     format::chunk::CHUNK_BYTES,
-    tier::{Created, Payload},
+    tier::{Created, Payload, Source},
     util::{
         buffer::{AlignedBuf, padded},
         files::move_file,
@@ -277,15 +277,23 @@ impl SlotPayload {
     fn read<'a>(&self, offset: u64, len: usize, scratch: &'a mut AlignedBuf) -> Result<&'a [u8]> {
         let there = usize::try_from(self.len.saturating_sub(offset)).unwrap_or(usize::MAX).min(len);
         scratch.ensure(len);
-        self.read_into(offset, &mut scratch[..there])?;
+        self.read_at(offset, &mut scratch[..there])?;
         scratch[there..len].fill(0);
         Ok(&scratch[..len])
     }
 }
 
-impl SlotPayload {
-    /// Fills `into` with the bytes from `offset` on. All of them must be within the payload.
-    pub(crate) fn read_into(&self, offset: u64, into: &mut [u8]) -> Result<()> {
+impl Source for SlotPayload {
+    fn len(&self) -> u64 {
+        self.len
+    }
+
+    fn file(&self) -> Option<&File> {
+        Some(self.slot.file())
+    }
+
+    /// All bytes must be within the payload.
+    fn read_at(&self, offset: u64, into: &mut [u8]) -> Result<()> {
         match self.slot.file.read_exact_at(into, offset) {
             Err(e) if e.kind() == std::io::ErrorKind::UnexpectedEof => {
                 let file = self.slot.path().display().to_string();
