@@ -13,7 +13,7 @@ use crate::{
     job::{self, Outcome},
     os::{self, disk},
     requeue,
-    run::SAVE_WITHIN,
+    run::{Run, SAVE_WITHIN},
     seeds,
     setup::{Keep, LARGE_SHARD, Setup},
     trial::{self, PROTECT_WITHIN, REPAIR_WITHIN, Trial},
@@ -503,5 +503,89 @@ fn job_with_one_slot_and_no_spare_ram_restarts_on_its_nodes_in_another_order() {
         trial.clear_faults();
         trial.run.nodes = vec![1, 2, 0];
         trial.restart()
+    });
+}
+
+/// Node 2 freezes with steps that only its RAM has, and returns after the job has resumed without it. The job
+/// then runs for the time `rest`, and the next one needs the memory of node 2. Returns how long that one takes
+/// to start and save.
+fn use_a_node_that_a_job_has_left(
+    cluster: &'static Cluster,
+    seed: u64,
+    rest: Duration,
+) -> Outcome<Duration> {
+    let plain = Setup { ranks_a_node: 2, replicas: 0, disk_every: 1001, ..plain_setup(2) };
+    let tight = Setup { is_ram_tight: true, ..plain };
+    let mut trial = start(cluster, seed, Setup { nodes_min: 1, spares: 1, ..tight })?;
+    trial.run.close()?;
+    os::sleep(GOSSIP);
+    disk::set_payload_time(Duration::from_secs(2), None);
+    trial.run.nodes = vec![2, 1];
+    trial.restart()?;
+    for _ in 0..3 {
+        trial.run.save(Level::Ram)?;
+    }
+    cluster.freeze(1);
+    trial.run.begin_save(Level::Staged, GOSSIP).within(GOSSIP / 4);
+    cluster.freeze(2);
+    trial.away.insert(2);
+    trial.run.job.kill();
+    cluster.thaw(1);
+    disk::set_payload_time(Duration::ZERO, None);
+    trial.run.nodes = vec![0, 1];
+    trial.restart()?;
+    trial.bring_back();
+    os::sleep(rest);
+    trial.run.save_to_all_tiers()?;
+    trial.run.close()?;
+    let begun = os::now();
+    trial.run = Run::new(cluster, trial.setup, "next", vec![2]);
+    trial.restart()?;
+    trial.run.save_to_all_tiers()?;
+    Ok(os::now() - begun)
+}
+
+#[test]
+fn next_job_does_not_wait_for_the_extra_slots_of_a_replaced_start() {
+    seeds::check(1, 1, |cluster, seed| {
+        let took = use_a_node_that_a_job_has_left(cluster, seed, 5 * GOSSIP)?;
+        assert!(took < Duration::from_secs(3), "a start and a save took {took:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn next_job_gets_the_memory_of_a_start_whose_successor_its_node_has_missed() {
+    seeds::check(1, 1, |cluster, seed| {
+        use_a_node_that_a_job_has_left(cluster, seed, Duration::ZERO).map(drop)
+    });
+}
+
+/// The first run has had two attempts, and the one that has started over on other nodes only one.
+#[test]
+fn finished_run_gives_up_its_memory_although_another_with_its_path_has_more_attempts() {
+    seeds::check(1, 1, |cluster, seed| {
+        let redundancy = Redundancy::Xor { nodes: 3 };
+        let setup = Setup { redundancy, ranks_a_node: 2, is_ram_tight: true, ..plain_setup(3) };
+        let mut trial = start(cluster, seed, setup)?;
+        trial.run.job.kill();
+        trial.restart()?;
+        for node in 0..3 {
+            trial.power_off(node);
+            trial.away.insert(node);
+        }
+        trial.run.nodes = (0..3).map(|_| trial.add_node()).collect();
+        os::sleep(GOSSIP);
+        trial.restart()?;
+        assert_eq!(trial.run.oracle.head(), 0);
+        trial.run.save_to_all_tiers()?;
+        trial.run.close()?;
+        trial.bring_back();
+        trial.run = Run::new(cluster, setup, "next", vec![3, 4, 5]);
+        trial.restart()?;
+        for _ in 0..3 {
+            assert!(trial.run.save(Level::Peer)?);
+        }
+        Ok(())
     });
 }

@@ -103,6 +103,9 @@ impl LocalSession {
         let attempt = record.attempt.number;
         let parent = record.parent;
         let slots = config.slots;
+        // A replaced start frees no slot by itself, so nobody should wait for that. An agent evicts them.
+        let start = persister.clone();
+        let is_current = move || start.upgrade().is_some_and(|it| !it.is_fenced());
         // An only slot, and the steps that a rollback abandons, give way only to a save.
         let may_go = move |key: &CheckpointKey| {
             slots > 1
@@ -114,6 +117,7 @@ impl LocalSession {
             let mut pause = Duration::ZERO;
             while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
                 if pool.has_further()
+                    && is_current()
                     && let Err(e) = pool.review_further(&may_go)
                 {
                     tracing::debug!("could not give back a further slot: {}", e.chain());

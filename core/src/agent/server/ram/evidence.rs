@@ -237,6 +237,19 @@ impl Evidence {
         }
     }
 
+    /// Whether the attempt with this number is over: the run was deleted, or the other nodes know of a later
+    /// one. A node that was away may have missed its announcement.
+    pub(super) fn has_ended(&self, attempt: u32) -> bool {
+        let is_later = |(_, inventory): &(Peers, Arc<Inventory>)| {
+            let [rams, disks] = PeersTier::both(inventory);
+            let own = self.history.newest.as_ref()?;
+            let all = Attempts::load(&[&rams, &disks]).ok()?;
+            all.newest().map(|it| it.run_id == own.run_id && it.attempt.number > attempt)
+        };
+        let others = self.others.as_ref().filter(|it| it.1.newest_attempt() > Some(attempt));
+        self.is_deleted || others.and_then(is_later) == Some(true)
+    }
+
     /// What the leader has reported about `key`.
     pub(super) fn reported(&self, key: &CheckpointKey) -> EarlierProgress {
         self.earlier.get(key).copied().flatten().unwrap_or_default()
@@ -412,10 +425,14 @@ fn newest_complete(disks: &dyn Tier, rams: &dyn Tier, own_ram: &dyn Tier) -> Opt
     let has_rival = |own: &AttemptRecord| {
         attempts.newest_first().any(|it| it.number == own.attempt.number && it != own.attempt)
     };
-    if !own.records().iter().any(has_rival) {
+    let run_id = own.newest().map(|newest| newest.run_id);
+    let foreign = attempts.records().iter().filter(|it| run_id.is_some_and(|id| id != it.run_id));
+    let foreign = BTreeSet::from_iter(foreign.map(|record| record.attempt));
+    if foreign.is_empty() && !own.records().iter().any(has_rival) {
         return newest;
     }
     let number = |key: &Option<CheckpointKey>| key.as_ref().map(|key| key.attempt.number);
-    let of_own = Attempts::load(&[own_ram, disks, rams]).ok().and_then(|all| newest_in(&all));
+    let of_own = Attempts::load(&[own_ram, disks, rams]).ok();
+    let of_own = of_own.and_then(|all| newest_in(&all.without(&foreign)));
     if number(&of_own) >= number(&newest) { of_own } else { newest }
 }

@@ -169,14 +169,15 @@ impl RunMemory {
         let scope = if was_deleted { Scope::All } else { scope };
         let evidence =
             Evidence::gather(self, history, (scope, requester.is_some()), &stores, &parity)?;
-        if evidence.is_deleted && !gone.is_empty() {
-            self.hand_over(|_| true); // A flush would create the directory again.
+        let is_over = !gone.is_empty() && evidence.has_ended(number);
+        if is_over {
+            self.hand_over(|_| true); // A flush would never end, or would create the directory again.
             stores = replicas.adopt_stores(&self.location, !live.is_empty())?;
         }
 
         let is_copying = is_own && evidence.is_copy_pending();
         let mut found = Assessment { is_copying, ..Assessment::default() };
-        for hosted in gone.iter().filter(|_| !evidence.is_deleted && live.is_empty()) {
+        for hosted in gone.iter().filter(|_| !is_over && live.is_empty()) {
             self.assess_session(hosted, &evidence, &mut found)?;
         }
         let parent = evidence.history.parent();
