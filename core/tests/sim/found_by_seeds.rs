@@ -15,7 +15,7 @@ use crate::{
     requeue,
     run::{Run, SAVE_WITHIN},
     seeds,
-    setup::{Keep, LARGE_SHARD, Setup},
+    setup::{KEEP_EVERY, Keep, LARGE_SHARD, Setup},
     trial::{self, PROTECT_WITHIN, REPAIR_WITHIN, Trial},
 };
 
@@ -587,5 +587,26 @@ fn finished_run_gives_up_its_memory_although_another_with_its_path_has_more_atte
             assert!(trial.run.save(Level::Peer)?);
         }
         Ok(())
+    });
+}
+
+/// The job has no replicas and no memory for a further slot, so its kept step can go nowhere else.
+#[test]
+fn save_waits_for_a_full_disk_only_until_it_takes_the_kept_step() {
+    seeds::check(1, 1, |cluster, seed| {
+        let plain = Setup { replicas: 0, keep: Keep::Multiples, ..plain_setup(2) };
+        let mut trial = start(cluster, seed, Setup { is_ram_tight: true, ..plain })?;
+        disk::set_health(1, disk::Health::Full);
+        let kept = trial.run.next_step();
+        assert!(kept.is_multiple_of(KEEP_EVERY));
+        for _ in 0..2 {
+            assert!(trial.run.save(Level::Ram)?);
+        }
+        let saving = trial.run.begin_save(Level::Ram, 4 * SAVE_WITHIN);
+        os::sleep(SAVE_WITHIN);
+        trial.clear_faults();
+        assert!(trial.run.end_save(Level::Ram, &saving.within(2 * SAVE_WITHIN))?);
+        trial.run.job.kill();
+        trial.run.roll_back(2, kept)
     });
 }
