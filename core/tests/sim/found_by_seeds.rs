@@ -610,3 +610,48 @@ fn save_waits_for_a_full_disk_only_until_it_takes_the_kept_step() {
         trial.run.roll_back(2, kept)
     });
 }
+
+/// Repairs wait for the lost node meanwhile, because it may only be restarting.
+#[test]
+fn new_steps_get_disk_replicas_as_soon_as_the_disk_of_a_replacement_works() {
+    seeds::check(1, 1, |cluster, seed| {
+        let mut trial = start(cluster, seed, plain_setup(2))?;
+        trial.lose(1);
+        trial.run.job.kill();
+        os::sleep(GOSSIP);
+        disk::set_health(trial.run.nodes[1], disk::Health::ReadOnly);
+        trial.run.oracle.disk_fails();
+        trial.restart()?;
+        for _ in 0..3 {
+            assert!(trial.run.save(Level::Disk)?);
+        }
+        trial.clear_faults();
+        for _ in 0..3 {
+            assert!(trial.run.save(Level::Disk)?);
+        }
+        trial.rest(PROTECT_WITHIN)
+    });
+}
+
+/// The job has started over while the run's nodes were away. Its restart finds the old steps, while some ranks
+/// of the replaced start still live.
+#[test]
+fn replaced_start_of_another_history_keeps_no_rank_from_joining() {
+    seeds::check(1, 1, |cluster, seed| {
+        let mut trial = start(cluster, seed, plain_setup(3))?;
+        for node in 0..3 {
+            trial.power_off(node);
+            trial.away.insert(node);
+        }
+        trial.run.nodes = (0..3).map(|_| trial.add_node()).collect();
+        os::sleep(GOSSIP);
+        trial.restart()?;
+        trial.bring_back();
+        trial.run.job.kill_if(|rank| rank.node == 3);
+        let idle = trial.setup.job(cluster, "none", 1);
+        let _zombies = std::mem::replace(&mut trial.run.job, idle);
+        trial.run.nodes.rotate_left(1);
+        assert_eq!(trial.run.try_start(&Target::Newest.strict(), None)?, Ok(65));
+        Ok(())
+    });
+}

@@ -73,7 +73,8 @@ impl LocalRun<'_> {
     /// leader started without knowing that job, so its higher attempt number must not stop it.
     pub(super) fn check_same_run(self, record: &AttemptRecord) -> Result<()> {
         let is_other = |hosted: &Arc<HostedRank>| {
-            let Some((own, _)) = hosted.session.running() else { return false };
+            let running = hosted.session.running().filter(|(_, persister)| !persister.is_fenced());
+            let Some((own, _)) = running else { return false };
             // If a user has chosen the other history, this one's records were set aside.
             let stands = || {
                 let stored = attempt::read(&[&*hosted.session.storage.ram], own.attempt.number);
@@ -81,7 +82,12 @@ impl LocalRun<'_> {
             };
             own.run_id != record.run_id || (record.has_missed(&own.attempt) && stands())
         };
-        if !self.live_ranks().iter().any(is_other) {
+        // If that start has a rank here too, this node is one of its own.
+        let is_awaited = |hosted: &Arc<HostedRank>| {
+            hosted.session.storage.config.attempt_id == Some(record.attempt.id)
+        };
+        let live = self.live_ranks();
+        if !live.iter().any(is_other) || live.iter().any(is_awaited) {
             return Ok(());
         }
         Err(Error::Fenced {

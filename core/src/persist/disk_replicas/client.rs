@@ -4,7 +4,7 @@
 //!
 //! - A node is recorded as a peer before it counts as the holder of a replica.
 //! - A node that keeps failing is asked less and less often, so that it does not delay every step. If no
-//!   other node is left, each repair still asks it once.
+//!   other node is left, each repair still asks it once, and so does each step if it refuses at once.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,6 +43,9 @@ const STALLED_AFTER: Duration = Duration::from_secs(60);
 /// one.
 const PAUSE: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
 
+/// A failure that takes longer delays the step.
+const REFUSED_WITHIN: Duration = Duration::from_millis(500);
+
 /// The nodes whose last try to store a replica has failed.
 #[derive(Debug, Default)]
 pub(super) struct Client(Mutex<BTreeMap<String, Failure>>);
@@ -50,6 +53,7 @@ pub(super) struct Client(Mutex<BTreeMap<String, Failure>>);
 #[derive(Debug)]
 struct Failure {
     why: String,
+    was_slow: bool,
     next_try: NextTry,
 }
 
@@ -98,7 +102,11 @@ impl Client {
         let mut refused: BTreeSet<String> = {
             let mut failures = locked(&self.0);
             failures.retain(|node, _| members.alive.contains(node));
-            paused(&failures, now)
+            let mut paused = paused(&failures, now);
+            if members.partners(1, &paused).is_empty() {
+                paused.retain(|node| failures[node].was_slow);
+            }
+            paused
         };
         let tries = if request.running.is_some() { TRIED_MAX } else { TRIED_IN_REPAIR_MAX };
         for _ in 0..tries {
@@ -116,7 +124,7 @@ impl Client {
                     };
                 }
                 Err(e) if on_progress(0).is_err() => return Err(Outcome::Failed(e.chain())),
-                Err(e) => self.add_failure(&node, &e),
+                Err(e) => self.add_failure(&node, &e, now),
             }
             refused.insert(node);
         }
@@ -143,12 +151,13 @@ impl Client {
         }
     }
 
-    fn add_failure(&self, node: &str, error: &Error) {
+    fn add_failure(&self, node: &str, error: &Error, begun: Duration) {
         let why = error.chain();
+        let was_slow = SystemClock.monotonic() > begun + REFUSED_WITHIN;
         let mut failures = locked(&self.0);
         let later = |last: &Failure| last.next_try.later(PAUSE, SystemClock.monotonic());
         let next_try = failures.get(node).map(later).unwrap_or_default();
-        failures.insert(node.into(), Failure { why, next_try });
+        failures.insert(node.into(), Failure { why, was_slow, next_try });
     }
 }
 
