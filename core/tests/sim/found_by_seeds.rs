@@ -506,9 +506,9 @@ fn job_with_one_slot_and_no_spare_ram_restarts_on_its_nodes_in_another_order() {
     });
 }
 
-/// Node 2 freezes with steps that only its RAM has, and returns after the job has resumed without it. The job
-/// then runs for the time `rest`, and the next one needs the memory of node 2. Returns how long that one takes
-/// to start and save.
+/// Node 2 freezes with steps that only its RAM has, and returns after the job has resumed without it. The
+/// job then runs for the time `rest`, and the next one needs the memory of node 2. Returns how long that one
+/// takes to start and save.
 fn use_a_node_that_a_job_has_left(
     cluster: &'static Cluster,
     seed: u64,
@@ -633,8 +633,8 @@ fn new_steps_get_disk_replicas_as_soon_as_the_disk_of_a_replacement_works() {
     });
 }
 
-/// The job has started over while the run's nodes were away. Its restart finds the old steps, while some ranks
-/// of the replaced start still live.
+/// The job has started over while the run's nodes were away. Its restart finds the old steps, while some
+/// ranks of the replaced start still live.
 #[test]
 fn replaced_start_of_another_history_keeps_no_rank_from_joining() {
     seeds::check(1, 1, |cluster, seed| {

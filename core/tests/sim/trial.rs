@@ -261,8 +261,8 @@ impl Trial {
         Ok(())
     }
 
-    /// With one slot, saves fail until the disk is repaired. And if a kept step has no other disk and no spare
-    /// slot, a save can only wait for the full disk or destroy that step.
+    /// With one slot, saves fail until the disk is repaired. And if a kept step has no other disk and no
+    /// spare slot, a save can only wait for the full disk or destroy that step.
     fn can_save_despite(&self, fault: Fault) -> bool {
         let Setup { slots, replicas, keep, is_ram_tight, .. } = self.setup;
         let has_no_place = replicas == 0 && keep != Keep::None && is_ram_tight;
