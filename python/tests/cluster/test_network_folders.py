@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import json
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -18,6 +19,7 @@ import pytest
 from chart import ROOT
 from lab import COMMAND, Lab
 from nodes_job import Job, cluster
+from polling import until
 
 import tierkeep
 
@@ -390,3 +392,25 @@ def test_exception_reaches_the_script_while_the_file_server_hangs(
         if (nodes, agent) == ([0, 1], None):  # These ranks wait long for their agents.
             assert all("a bad batch" in "".join(lines) for lines in job.each("logged"))
     job.kill()
+
+
+def test_start_names_the_folder_that_hangs_and_goes_on_when_it_answers(tmp_path):
+    server, folder = tmp_path / "server", tmp_path / "mount"
+    server.mkdir()
+    folder.mkdir()
+    script = "import sys, tierkeep; tierkeep.Checkpointer(sys.argv[1]).close()"
+    command = [sys.executable, "-c", script, folder / "run"]
+    with subprocess.Popen(["bindfs", "-f", "-o", "attr_timeout=60", server, folder]) as bindfs:
+        try:
+            until(folder.is_mount)
+            bindfs.send_signal(signal.SIGSTOP)
+            job = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
+            has_logged = select.select([job.stderr], [], [], 60)[0]
+            bindfs.send_signal(signal.SIGCONT)
+            log = job.communicate(timeout=60)[1]
+        finally:
+            bindfs.send_signal(signal.SIGCONT)
+            subprocess.run(["umount", "--lazy", folder], check=True)
+    assert has_logged
+    assert f"{folder}/run does not answer" in log
+    assert job.returncode == 0, log

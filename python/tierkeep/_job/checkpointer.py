@@ -17,6 +17,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 from tierkeep._base._facts import Restored, StepInfo
+from tierkeep._base._late import wait_for_folder
 from tierkeep._base._notes import add_note
 from tierkeep._base.settings import _agent, _ignored
 from tierkeep._base.settings._address import places
@@ -70,6 +71,8 @@ Level = Literal["ram", "peer", "disk", "object"]
 def _open_session(arguments: Mapping[str, Any], policy: Policy, found: identity.Ranks) -> Session:
     """Checks the arguments that go to the core, and meets the other ranks. Takes no lock."""
     path, url = places(arguments["destination"], arguments["disk"])
+    if url is None:
+        wait_for_folder(path)
     pickled, savers = names(arguments["allow_pickle"]), identity.savers(arguments["ranks"], found)
     settings = core_settings(arguments, (path, url), found.rank, found.world_size, savers)
     if found.rank == 0:

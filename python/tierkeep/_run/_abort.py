@@ -20,9 +20,10 @@ import logging
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
+from tierkeep._base import _late
 from tierkeep._run import _stop
 from tierkeep._run._session import Session
 from tierkeep.errors import TierkeepError
@@ -58,21 +59,15 @@ def note_error(session: Session) -> None:
         _note(session, error)
 
 
-@contextlib.contextmanager
-def shown_after(seconds: float) -> Iterator[None]:
+def shown_after(seconds: float) -> contextlib.AbstractContextManager[None]:
     """Logs the exception that is being handled, if the block holds it back for so long. The
     process may be killed before Python prints it.
     """
     error = sys.exc_info()[1]
+    if not isinstance(error, Exception):
+        return contextlib.nullcontext()
     text = "the job ends with %r, once it has stored its newest step"
-    timer = threading.Timer(seconds, lambda: logger.error(text, error, exc_info=error))
-    if isinstance(error, Exception):
-        with contextlib.suppress(RuntimeError):  # The error may be a lack of threads.
-            timer.start()
-    try:
-        yield
-    finally:
-        timer.cancel()
+    return _late.after(seconds, lambda: logger.error(text, error, exc_info=error))
 
 
 def _noting_exit(original: Callable[..., Any]) -> Callable[..., Any]:
