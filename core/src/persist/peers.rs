@@ -56,7 +56,7 @@ use crate::{
         send::{Outbound, PeerReceipt, inform, send},
         shared::LocalSavers,
     },
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
     format::{
         manifest::{ShardManifest, decode, replicated::digests_match},
         paths::{CheckpointKey, ranks},
@@ -78,6 +78,10 @@ const AGAIN: Duration = Duration::from_millis(250);
 /// How long a save may have to wait for a slot that is kept for replicas, while there are too
 /// few nodes for them.
 const PATIENCE: Duration = Duration::from_secs(10);
+
+/// How long the first steps of a start wait for a holder that does not answer. The next node still has room
+/// then, but only what it needs for its own share.
+const HOLDER_WITHIN: Duration = Duration::from_secs(3);
 
 /// The step that is being sent to other nodes.
 #[derive(Debug)]
@@ -404,6 +408,8 @@ impl PeerLane {
         let mut refused: BTreeSet<String> = BTreeSet::new();
         let mut trouble: Vec<(String, Error)> = Vec::new();
         let patience = Deadline::after(&*self.context.clock, PATIENCE);
+        let waits_for_holder =
+            || self.slots_to_come() > 0 && self.context.clock.monotonic() < begun + HOLDER_WITHIN;
         let first = self.holders_with_room(key.step.0, manifest.payload.length);
         loop {
             let held: Vec<String> = receipts.iter().map(|r| r.node.clone()).collect();
@@ -419,6 +425,9 @@ impl PeerLane {
                     Err(e @ Error::NoRoomForReplicas) if self.are_optional() => {
                         self.give_up();
                         return Err(e);
+                    }
+                    Err(e) if e.kind() == ErrorKind::Unavailable && waits_for_holder() => {
+                        self.context.clock.pause(AGAIN);
                     }
                     Err(e) => {
                         tracing::debug!(
@@ -440,7 +449,7 @@ impl PeerLane {
             let held: Vec<String> = receipts.iter().map(|r| r.node.clone()).collect();
             if self.next_holders(&first, &held, &refused, 1).is_empty() {
                 if patience.left(&*self.context.clock).is_none() || self.has_lost_holders() {
-                    self.set_trouble(true);
+                    self.note_trouble();
                 }
                 // All nodes were asked. Those that refused may have recovered.
                 refused.clear();
@@ -622,15 +631,14 @@ impl PeerLane {
         }
     }
 
-    fn set_trouble(&self, trouble: bool) {
-        let before = std::mem::replace(&mut locked(&self.state).trouble, trouble);
-        if before != trouble {
+    fn note_trouble(&self) {
+        if !std::mem::replace(&mut locked(&self.state).trouble, true) {
             self.context.notifier.notify();
         }
     }
 
     fn fail(&self, step: u64, why: &Cause) {
-        self.set_trouble(true);
+        self.note_trouble();
         locked(&self.state).now.take_if(|now| now.step == step);
         if self.context.config.redundancy != Default::default() {
             *locked(&self.node.protection) = None; // A new agent of the leader may have other groups.

@@ -655,3 +655,39 @@ fn replaced_start_of_another_history_keeps_no_rank_from_joining() {
         Ok(())
     });
 }
+
+/// Node 2 has no room for the slots of its new ranks beside the shards of its old ones, which they will read.
+#[test]
+fn smaller_job_with_one_slot_reads_from_disk_what_takes_the_memory_of_its_slots() {
+    seeds::check(1, 1, |cluster, seed| {
+        let plain = Setup { ranks_a_node: 2, slots: 1, replicas: 0, ..plain_setup(3) };
+        let setup = Setup { nodes_min: 2, spares: 1, is_ram_tight: true, ..plain };
+        let mut trial = start(cluster, seed, setup)?;
+        trial.run.job.kill();
+        trial.run.nodes = vec![2, 3];
+        trial.restart()?;
+        trial.run.save_to_all_tiers()
+    });
+}
+
+/// No node has spare RAM. Had node 1 sent its first replica to node 0, that would lack room for the second
+/// one of node 2, and no step would replace the first.
+#[test]
+fn restart_of_an_agent_during_the_first_step_costs_no_later_replicas() {
+    seeds::check_from(5, 2, 1, |cluster, seed| {
+        let setup = Setup { is_ram_tight: true, ..plain_setup(3) };
+        let mut trial = trial::prepare_with(cluster, Dice::new(seed), setup);
+        trial.restart()?;
+        trial.run.is_disturbed = true;
+        let saving = trial.run.begin_save(Level::Peer, SAVE_WITHIN);
+        os::sleep(Duration::from_micros(250 * seed));
+        cluster.stop_agent(2);
+        os::sleep(Duration::from_millis(200));
+        cluster.start_agent(2);
+        trial.run.end_save(Level::Peer, &saving.within(SAVE_WITHIN))?;
+        for _ in 0..3 {
+            assert!(trial.run.save(Level::Peer)?);
+        }
+        Ok(())
+    });
+}

@@ -76,7 +76,7 @@ impl PeerLane {
             self.context.lifecycle.check()?;
             let patience = patience.get_or_insert_with(|| Deadline::after(clock, PATIENCE));
             if patience.left(clock).is_none() {
-                self.set_trouble(true);
+                self.note_trouble();
             }
             if deadline.left(clock).is_none() {
                 return Err(

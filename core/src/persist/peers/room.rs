@@ -40,9 +40,7 @@ impl PeerLane {
         let me = self.peers.network.me();
         let bytes = len.saturating_mul(self.ranks_on(&me) as u64);
         if self.context.config.redundancy == Default::default() {
-            let arrived = self.context.event_log.counters.peer_whole.load(Ordering::Relaxed);
-            let steps = (self.replica_slots() as u64).saturating_sub(arrived);
-            return bytes.saturating_mul(steps * self.replicas as u64);
+            return bytes.saturating_mul(self.slots_to_come() * self.replicas as u64);
         }
         let mut group_size = 3; // The smallest group has the largest parity.
         if let Some(nodes) = self.node.nodes.get() {
@@ -127,6 +125,12 @@ impl PeerLane {
         Some(format!(
             "node {node} needs {own} for its slots and {held} for other nodes, but has {room}"
         ))
+    }
+
+    /// How many slots the holders have yet to create for each rank. Each of the first steps takes one.
+    pub(super) fn slots_to_come(&self) -> u64 {
+        let arrived = self.context.event_log.counters.peer_whole.load(Ordering::Relaxed);
+        (self.replica_slots() as u64).saturating_sub(arrived)
     }
 
     fn replica_slots(&self) -> usize {

@@ -5,7 +5,8 @@
 //! - The files of a rank belong to its session or to a `ReplicaStore`. Those of a rank that has moved, and
 //!   those that nobody owns, are given to a store first. Those of a trainer without an agent are left alone.
 //! - A session whose trainer is gone keeps its newest step until that is on disk, and writes it there now.
-//! - While a rank of this node restores, the shards that it may read stay.
+//! - While a rank of this node restores, the shards that it may read stay, unless a disk has them and the
+//!   job needs their memory for its slots.
 //! - An acknowledged replica makes no room for another one of the same step, which can go to another node.
 
 use std::{fmt, sync::Arc};
@@ -218,7 +219,9 @@ impl RunMemory {
                 let is_newest =
                     key.attempt.number >= number && evidence.history.replaces(&key).is_none();
                 let is_parent = parent.as_ref() == Some(&key);
-                let is_needed = is_read && is_parent;
+                // A restore that lacks its slot would never end, and can read the disk instead.
+                let gives_way = is_own && !is_for_replica && reason <= Reason::OnDisk;
+                let is_needed = is_read && is_parent && !gives_way;
                 if is_needed && is_for_replica {
                     found.awaits = Some(number); // A replica waits for the end of the restore.
                 }
