@@ -105,6 +105,7 @@ use crate::{
         clock::{Clock, Deadline, SystemClock},
         lock::Ownership,
         notify::{Notifier, locked},
+        thread,
     },
 };
 
@@ -292,8 +293,7 @@ impl AgentServer {
         let socket = &self.node.settings.socket;
         listener.set_nonblocking(true).at("set up", socket)?;
         let host = self.clone();
-        let rounds = std::thread::Builder::new().name("tierkeep-rounds".into());
-        rounds.spawn(move || host.maintain()).with_context(|| "start a thread".into())?;
+        thread::spawn("tierkeep-rounds", move || host.maintain())?;
         while !self.is_ending() {
             if !process::readable(listener, ROUND).at("wait for connections at", socket)? {
                 continue;

@@ -14,13 +14,14 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    error::{Context, Result},
+    error::Result,
     format::paths::{ATTEMPTS, parse_attempt_file},
     ids::{AttemptRef, Id},
     tier::{Tier, find_record},
     util::{
         clock::{Clock, Deadline},
         notify::Notifier,
+        thread,
     },
 };
 
@@ -60,8 +61,7 @@ impl BucketLease {
             let _ = bucket.delete(&name_of(&attempt)); // Else the next start deletes it.
             deleted.notify();
         };
-        let thread = std::thread::Builder::new().name("tierkeep-lease".into());
-        thread.spawn(keep_renewing).with_context(|| "start a thread".into())?;
+        thread::spawn("tierkeep-lease", keep_renewing)?;
         Ok(lease)
     }
 }

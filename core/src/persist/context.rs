@@ -135,6 +135,12 @@ impl Lifecycle {
         self.is_stopped() || self.is_fenced_by_us()
     }
 
+    /// Fails once a newer start was seen.
+    pub(super) fn check_fence(&self) -> Result<()> {
+        let fenced = |_| Error::Fenced { why: "a newer start of this run has begun".into() };
+        self.fenced_by.get().map(fenced).map_or(Ok(()), Err)
+    }
+
     /// Fails once the `Persister` was stopped. A copy that is under way ends with this error.
     pub(super) fn check(&self) -> Result<()> {
         if self.is_stopped() {

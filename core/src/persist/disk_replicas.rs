@@ -58,6 +58,7 @@ use crate::{
     util::{
         clock::{Clock, Deadline, SystemClock},
         notify::locked,
+        thread,
     },
 };
 
@@ -217,6 +218,5 @@ pub(crate) struct DiskReplicaTarget {
 
 /// Starts a thread, which acts as the same user as this one.
 fn spawn(work: impl FnOnce() + Send + 'static) -> Result<()> {
-    let spawned = std::thread::Builder::new().name("tierkeep-mirror".into()).spawn(work);
-    spawned.map(drop).map_err(|source| Error::Io { what: "start a thread".into(), source })
+    thread::spawn("tierkeep-mirror", work).map(drop)
 }

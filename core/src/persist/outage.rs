@@ -24,6 +24,7 @@ use crate::{
         events::add,
         file_server::{PATIENCE, Scope, call},
         notify::locked,
+        thread,
     },
 };
 
@@ -108,8 +109,7 @@ impl Persister {
         let mut probe = locked(&self.probe);
         if waited >= PAUSE && self.context.clock.monotonic() >= probe.due {
             let own = self.clone();
-            let thread = std::thread::Builder::new();
-            if thread.name("tierkeep-probe".into()).spawn(move || own.run_probe(waited)).is_ok() {
+            if thread::spawn("tierkeep-probe", move || own.run_probe(waited)).is_ok() {
                 probe.due = Duration::MAX;
             }
         }

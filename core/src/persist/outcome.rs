@@ -208,7 +208,8 @@ impl PersistContext {
         }
     }
 
-    /// Fails the saves `in_slots`, and those that wait for the bucket.
+    /// Fails the saves `in_slots`, and those that wait for the bucket, because the checkpointer was closed
+    /// or, with `fenced`, because of that error.
     pub(super) fn end_saves<'s>(
         &self,
         in_slots: impl Iterator<Item = &'s Save>,

@@ -10,7 +10,8 @@
 use super::{Persister, kept::Reason, ledger::Source, outcome::Outcome, save::Level};
 use crate::{
     cluster::decisions::plans::{Depth, Plan},
-    error::{Context, Result},
+    error::Result,
+    util::thread,
 };
 
 impl Persister {
@@ -41,8 +42,7 @@ impl Persister {
         let record = move || context.decisions.retention.record_mark(step, Reason::Promoted.word());
         if self.decisions().is_spread() && !self.decisions().topology.leader_answers() {
             // Its node may be lost, and the other nodes then store the step without it.
-            let thread = std::thread::Builder::new().name("tierkeep-decide".into());
-            thread.spawn(record).with_context(|| "start a thread".into())?;
+            thread::spawn("tierkeep-decide", record)?;
         } else {
             record()?;
         }

@@ -289,19 +289,13 @@ impl RamShards {
         self.context.set_outcome(&shard.save, Level::Ram, Outcome::Failed(why));
     }
 
-    /// Fails every save that somebody still waits for, because the checkpointer was closed or, with
-    /// `fenced`, because of that error.
-    pub(super) fn fail_all(&self, fenced: Option<&Error>) {
-        self.context.end_saves(self.lock().saves(), fenced);
-    }
-
     /// Ends this start's work, because a newer start has begun. Returns the error that its saves get.
     pub(super) fn fence(&self, why: String, by: FencedBy) -> Error {
         let error = Error::Fenced { why };
         if self.context.lifecycle.fenced_by.set(by).is_ok() && by == FencedBy::OtherJob {
             self.context.event_log.error("fenced", None, error.to_string());
         }
-        self.fail_all(Some(&error));
+        self.context.end_saves(self.lock().saves(), Some(&error));
         error
     }
 

@@ -81,7 +81,7 @@ impl Persister {
     /// the error that says who has taken over this rank.
     pub(crate) fn stop(&self, fenced: Option<&Error>) {
         self.context.lifecycle.stop(false);
-        self.shards.fail_all(fenced);
+        self.context.end_saves(self.shards.lock().saves(), fenced);
         self.context.notifier.notify();
     }
 

@@ -36,6 +36,7 @@ use crate::{
         files::make_dirs,
         notify::{Notifier, locked},
         sys::open_regular,
+        thread,
     },
 };
 
@@ -105,9 +106,8 @@ impl Recorder {
         });
         for index in 0..recorder.tiers.len() {
             let own = recorder.clone();
-            let thread = std::thread::Builder::new();
-            if let Err(e) = thread.name("tierkeep-times".into()).spawn(move || own.run(index)) {
-                tracing::info!("could not start the thread that records times for the report: {e}");
+            if let Err(e) = thread::spawn("tierkeep-times", move || own.run(index)) {
+                tracing::info!("could not record times for the report: {}", e.chain());
             }
         }
         Some(recorder)

@@ -12,7 +12,7 @@ pub(crate) mod bucket;
 
 use std::{
     collections::BTreeMap,
-    fs, io,
+    fs,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -21,13 +21,13 @@ use super::origin::Origin;
 use crate::{
     catalog::folder_owner::FIRST_URL,
     config::Config,
-    error::{Context, Error, ErrorKind, Result},
+    error::{Error, ErrorKind, Result},
     format::paths::{ATTEMPTS, AttemptDir, BAD, SLOTS_ON_DISK, parse_step_dir},
     ids::{AttemptRef, Id},
     tier::{disk::DiskTier, memory::slots::SLOTS, read_record},
     util::{
         clock::{Clock, Deadline, SystemClock},
-        files::{remove, write_note},
+        files::{remove, remove_tree, write_note},
         lock::{Holder, Ownership, holder},
     },
 };
@@ -156,15 +156,15 @@ pub(crate) fn delete_files(home: &Path, ram_dir: &Path, last: Option<&AttemptRef
     if is_on_disk {
         DiskTier::reader(home).delete_all_extra()?;
     }
-    steps.iter().try_for_each(|(_, path)| delete(path))?;
+    steps.iter().try_for_each(|(_, path)| remove_tree(path))?;
     if is_on_disk {
-        Vec::from_iter(own_files(home)).iter().try_for_each(|(_, path)| delete(path))?;
+        Vec::from_iter(own_files(home)).iter().try_for_each(|(_, path)| remove_tree(path))?;
         [BAD, ATTEMPTS].iter().for_each(|dir| _ = fs::remove_dir(home.join(dir)));
     }
     if let Some(last) = last.filter(|_| home.exists()) {
         write_note(&home.join(MARK), last.dir().as_bytes())?;
     }
-    entries(ram_dir).filter(|(name, _)| name != GATE).try_for_each(|(_, path)| delete(&path))
+    entries(ram_dir).filter(|(name, _)| name != GATE).try_for_each(|(_, path)| remove_tree(&path))
 }
 
 /// The attempt in the [`MARK`], unless a backup of this folder has been copied over it.
@@ -207,12 +207,4 @@ fn is_record(name: &str) -> bool {
 pub(crate) fn entries(dir: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.map(|entry| (entry.file_name().to_string_lossy().into(), entry.path()))
-}
-
-fn delete(path: &Path) -> Result<()> {
-    match fs::remove_dir_all(path) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(e) if e.kind() == io::ErrorKind::NotADirectory => remove(path),
-        other => other.at("delete", path),
-    }
 }

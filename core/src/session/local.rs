@@ -70,6 +70,7 @@ use crate::{
         events::EventLog,
         lock::{FileId, Ownership},
         notify::{Notifier, locked},
+        thread,
     },
 };
 
@@ -434,9 +435,7 @@ impl LocalSession {
             create();
             waiting.fetch_sub(1, Ordering::AcqRel);
         };
-        let spawned = std::thread::Builder::new().name("tierkeep-prepare".into()).spawn(work);
-        *preparing =
-            Some(spawned.map_err(|source| Error::Io { what: "start a thread".into(), source })?);
+        *preparing = Some(thread::spawn("tierkeep-prepare", work)?);
         Ok(())
     }
 

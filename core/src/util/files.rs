@@ -348,6 +348,15 @@ fn sync_open_dir(dir: &mut Option<File>, path: &Path) -> Result<()> {
     }
 }
 
+/// Removes a file, or a directory with all that it holds. Succeeds if it does not exist.
+pub(crate) fn remove_tree(path: &Path) -> Result<()> {
+    match fs::remove_dir_all(path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(e) if e.kind() == io::ErrorKind::NotADirectory => remove(path),
+        other => other.at("delete", path),
+    }
+}
+
 /// Removes a file or an empty directory. Succeeds, without removing anything, if it does not exist or is
 /// not empty.
 pub(crate) fn remove(path: &Path) -> Result<()> {

@@ -28,5 +28,6 @@ pub(crate) mod sigbus;
 pub mod size;
 pub(crate) mod sys;
 pub mod text;
+pub(crate) mod thread;
 pub(crate) mod umask;
 pub(crate) mod user_dir;

@@ -19,12 +19,13 @@ use crate::{
     agent::protocol::{convert, receive},
     cluster::convert::FRAME_BYTES_MAX,
     each_counter,
-    error::{Context, Error, ErrorKind, Result},
+    error::{Error, ErrorKind, Result},
     persist::save::Level,
     util::{
         events::{Counters, add},
         meter::PROGRESS_EVENT,
         notify::locked,
+        thread,
     },
 };
 
@@ -43,11 +44,7 @@ pub(super) fn begin(
     let connection = connection.clone();
     let stream = Arc::new(stream);
     connection.install(stream.clone());
-    let thread = std::thread::Builder::new().name("tierkeep-hear".into());
-    thread
-        .spawn(move || run(&shared, &connection, stream))
-        .map(drop)
-        .with_context(|| "start a thread".into())
+    thread::spawn("tierkeep-hear", move || run(&shared, &connection, stream)).map(drop)
 }
 
 fn run(shared: &Arc<Shared>, connection: &Arc<AgentConnection>, mut stream: Arc<UnixStream>) {

@@ -11,10 +11,10 @@ use crate::{
     agent::protocol::{convert, receive},
     cluster::convert::FRAME_BYTES_MAX,
     config::Config,
-    error::{Context, Error, ErrorKind, Result},
+    error::{Error, ErrorKind, Result},
     ids::Id,
     tier::{Tier, TierKind},
-    util::clock::SystemClock,
+    util::{clock::SystemClock, thread},
 };
 
 const PAUSE: Duration = Duration::from_millis(200);
@@ -32,10 +32,7 @@ pub fn open_files(config: &Config, socket: &Path) -> Result<Arc<dyn Tier>> {
         other => Some(other?),
     };
     let shared = connection.clone();
-    let thread = std::thread::Builder::new().name("tierkeep-files".into());
-    thread
-        .spawn(move || stay_connected(&shared, first))
-        .with_context(|| "start a thread".into())?;
+    thread::spawn("tierkeep-files", move || stay_connected(&shared, first))?;
     let (kind, address) = match &config.bucket {
         Some(bucket) => (TierKind::Object, bucket.url.clone()),
         None => (TierKind::Disk, config.destination.display().to_string()),

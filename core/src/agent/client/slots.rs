@@ -20,7 +20,7 @@ use super::{
 use crate::{
     error::{Context, Error, Result},
     tier::memory::map::SlotMap,
-    util::{clock::Deadline, notify::locked},
+    util::{clock::Deadline, notify::locked, thread},
 };
 
 /// How long a save waits for a slot that another thread is mapping. The first time, hundreds of
@@ -49,8 +49,7 @@ pub(super) fn fetch(shared: &Arc<Shared>, connection: &Arc<AgentConnection>) -> 
         theirs.mapping.store(false, Ordering::Release);
         theirs.slots_changed.notify_all();
     };
-    let spawned = std::thread::Builder::new().name("tierkeep-map".into()).spawn(work);
-    spawned.map(drop).with_context(|| "start a thread".into())
+    thread::spawn("tierkeep-map", work).map(drop)
 }
 
 fn fetch_all(shared: &Shared, connection: &AgentConnection) -> Result<()> {

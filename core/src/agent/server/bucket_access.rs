@@ -31,7 +31,7 @@ use crate::{
     },
     cluster::{ANSWER_WITHIN, RunLocation, convert::record_of},
     config::{Config, bucket::Bucket},
-    error::{Context, Error, ErrorKind, Result},
+    error::{Error, ErrorKind, Result},
     format::paths::{ATTEMPTS, BAD, CheckpointKey, attempt_file},
     ids::Rank,
     restore::removal::is_ours,
@@ -39,6 +39,7 @@ use crate::{
     util::{
         clock::{SharedClock, SystemClock},
         sys::{ProcessUserGuard, login_group},
+        thread,
     },
 };
 
@@ -77,8 +78,7 @@ pub(super) fn open(
     let early = guarded.clone();
     // The other ranks leave the claim to their leader, or all of them would write the same object.
     let check = move || drop(sender.send(early.check(leads)));
-    let thread = std::thread::Builder::new().name("tierkeep-owner".into());
-    thread.spawn(check).with_context(|| "start a thread".into())?;
+    thread::spawn("tierkeep-owner", check)?;
     match checked.recv_timeout(CHECK_WAIT) {
         Ok(Ok(Some(refusal))) => Err(refusal),
         _ => Ok(Some(guarded)),

@@ -29,7 +29,7 @@ use crate::{
     },
     cluster::{RunLocation, json, parity},
     config::{self, Config, Resolved, bucket::Bucket, job::agent_lock},
-    error::{Context, Error, Result},
+    error::{Error, Result},
     tier::{
         Tier,
         disk::DiskTier,
@@ -37,6 +37,7 @@ use crate::{
     },
     util::{
         clock::{SharedClock, SystemClock},
+        files::remove_tree,
         lock::is_held,
         notify::locked,
     },
@@ -228,10 +229,7 @@ impl AgentServer {
         if job.holds_steps()? {
             return Ok(false);
         }
-        match fs::remove_dir_all(&job.ram_dir).at("delete", &job.ram_dir) {
-            Err(e) if !e.is_not_found() => return Err(e),
-            _ => {}
-        }
+        remove_tree(&job.ram_dir)?;
         job.sweep_overflow();
         // The next job may get other nodes, and need not wait for these.
         let disk = DiskTier::reader(&job.home);

@@ -7,8 +7,8 @@ use tierkeep_proto::trainer::reply::Answer;
 
 use super::{connection::Connection, news::LastSent, rank::HostedRank};
 use crate::{
-    error::{Context, Result},
-    util::notify::locked,
+    error::Result,
+    util::{notify::locked, thread},
 };
 
 /// How often to check for changes: with a save under way, because its bytes grow without a
@@ -21,9 +21,7 @@ pub(super) fn begin(connection: &Arc<Connection>, hosted: &Arc<HostedRank>) -> R
     *locked(&connection.last_sent) = LastSent::default();
     let connection = connection.clone();
     let hosted = hosted.clone();
-    let thread = std::thread::Builder::new().name("tierkeep-tell".into());
-    let spawned = thread.spawn(move || send_news(&connection, &hosted));
-    spawned.map(drop).with_context(|| "start a thread".into())
+    thread::spawn("tierkeep-tell", move || send_news(&connection, &hosted)).map(drop)
 }
 
 fn send_news(connection: &Connection, hosted: &HostedRank) {

@@ -47,6 +47,7 @@ use crate::{
         buffer::{AlignedBuf, padded},
         clock::Clock,
         sys::host,
+        thread,
     },
 };
 
@@ -88,8 +89,7 @@ impl AgentServer {
                 }
             }
         };
-        let thread = std::thread::Builder::new().name("tierkeep-operator".into());
-        thread.spawn(serve).map(drop).with_context(|| "start a thread".into())
+        thread::spawn("tierkeep-operator", serve).map(drop)
     }
 }
 

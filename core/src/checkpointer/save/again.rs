@@ -33,8 +33,8 @@ use crate::{
     session::RunningAttempt,
     state::copy::floats::FloatClass,
     tier::{Tier, TierKind, fallback::read_error, read_manifest},
-    util::events::Event,
     util::notify::locked,
+    util::{events::Event, thread},
 };
 
 /// How long a save waits until its metrics are stored. If a tier is slower, they are
@@ -309,8 +309,7 @@ impl Checkpointer {
             let why = "the Checkpointer was closed before the save finished".into();
             save.fail(Level::Disk, &Error::Skipped { step: key.step, why });
         };
-        let thread = std::thread::Builder::new().name("tierkeep-follow".into()).spawn(follow);
-        thread.map(drop).map_err(|source| Error::Io { what: "start a thread".into(), source })
+        thread::spawn("tierkeep-follow", follow).map(drop)
     }
 }
 
@@ -419,8 +418,7 @@ impl Inner {
             }
             let _ = done.send(()); // The caller may have stopped waiting.
         };
-        let thread = std::thread::Builder::new().name("tierkeep-note".into());
-        thread.spawn(work).map_err(|source| Error::Io { what: "start a thread".into(), source })?;
+        thread::spawn("tierkeep-note", work)?;
         if wait.recv_timeout(NOTE_WAIT).is_err() {
             let text = format!(
                 "step {step} has waited {} s for the disk or the bucket to store its metrics and tags: \

@@ -30,12 +30,13 @@ use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 use super::topic::Topic;
 use crate::{
     cluster::{Peers, unexpected_answer},
-    error::{Context, Error, ErrorKind, Result},
+    error::{Error, ErrorKind, Result},
     ids::Id,
     util::{
         backoff::Backoff,
         clock::{Deadline, SharedClock},
         notify::{Notifier, locked},
+        thread,
     },
 };
 
@@ -152,8 +153,7 @@ impl RemoteDecisions {
                 }
                 is_silent.upgrade().inspect(|it| it.store(false, Ordering::Release));
             };
-            let thread = std::thread::Builder::new().name("tierkeep-decide".into());
-            thread.spawn(ask).with_context(|| "start a thread".into())?;
+            thread::spawn("tierkeep-decide", ask)?;
             match answer.recv_timeout(SOON) {
                 Ok(answer) => return answer,
                 Err(_) => self.is_silent.store(true, Ordering::Release),
@@ -186,8 +186,7 @@ impl RemoteDecisions {
                 locked(&unsent).push((rank, entries));
             }
         };
-        let thread = std::thread::Builder::new().name("tierkeep-report".into());
-        thread.spawn(send).map(drop).with_context(|| "start a thread".into())
+        thread::spawn("tierkeep-report", send).map(drop)
     }
 
     /// Sends a report now, and tries only once.
@@ -272,8 +271,7 @@ impl DecisionFeed {
                 }
             }
         };
-        let thread = std::thread::Builder::new().name("tierkeep-news".into()).spawn(listen);
-        thread.map_err(|source| Error::Io { what: "start a thread".into(), source })?;
+        thread::spawn("tierkeep-news", listen)?;
         *begun = true;
         Ok(())
     }

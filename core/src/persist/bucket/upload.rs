@@ -173,9 +173,7 @@ impl BucketLane {
         };
         let observed = ObservedPayload::new(payload, on_block).with_access(full_payload.access());
         let receipt = self.tier.put(&key.file(&name), &observed)?;
-        if self.context.lifecycle.is_fenced() {
-            return Err(Error::Fenced { why: "a newer start of this run has begun".into() });
-        }
+        self.context.lifecycle.check_fence()?;
         publish_shard(&*self.tier, identity, manifest, receipt)?;
         let counters = &self.context.event_log.counters;
         add(&counters.object_bytes, payload.len());

@@ -3,7 +3,7 @@
 use super::{DiskLane, DiskReplica};
 use crate::{
     catalog::attempt::{self, Attempts},
-    error::{Error, Result},
+    error::Result,
     format::paths::{ATTEMPTS, parse_attempt_file},
     ids::Rank,
     persist::context::FencedBy,
@@ -83,10 +83,7 @@ impl DiskLane {
     /// The same as [`check_fence`](Self::check_fence), and fails if there is a newer start.
     pub(super) fn require_no_fence(&self) -> Result<()> {
         self.check_fence()?;
-        if self.context.lifecycle.is_fenced() {
-            return Err(Error::Fenced { why: "a newer start of this run has begun".into() });
-        }
-        Ok(())
+        self.context.lifecycle.check_fence()
     }
 
     /// Checks for a newer start of the job. If there is one, this start completes no checkpoint any more.

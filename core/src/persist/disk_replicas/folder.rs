@@ -50,7 +50,7 @@ use crate::{
     },
     util::{
         clock::{Clock, SystemClock},
-        files::{STAGING, sweep_dead},
+        files::{STAGING, remove_tree, sweep_dead},
         notify::locked,
         size::human,
     },
@@ -405,12 +405,8 @@ impl Folder {
         let steps = survey(&[&self.disk])?.into_iter().map(|found| step_dir(found.key.step));
         let others =
             [ATTEMPTS, notes::NOTES, retention::PINS, ROSTER, STAGING, DISK_REPLICAS, TIMELINE];
-        for dir in steps.chain(others.map(String::from)).map(|name| self.root.join(name)) {
-            match std::fs::remove_dir_all(&dir) {
-                Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
-                other => other.at("delete", &dir)?,
-            }
-        }
+        let mut dirs = steps.chain(others.map(String::from));
+        dirs.try_for_each(|name| remove_tree(&self.root.join(name)))?;
         crate::util::files::remove(&self.root)
     }
 }

@@ -39,7 +39,8 @@ pub(in crate::persist) enum Event {
     Began(Level, u64),
     /// The tier has all its shards.
     Arrived(Level, u64),
-    /// Its round has failed. On disk, also: it gets no round while an older step waits for room.
+    /// Its round on disk or in the bucket has failed. On disk, also: it gets no round while an older step
+    /// waits for room.
     Failed(Level, u64),
     /// The tier will not get it, because its source is needed for a newer step.
     Lost(Level, u64),
@@ -113,8 +114,7 @@ impl Ledger {
                 self.bucket.fail(step);
                 self.prune();
             }
-            Event::Failed(Level::Disk, step) => self.fail_on_disk(step),
-            Event::Failed(tier, step) => self.column(tier).set(step, Stage::Failed),
+            Event::Failed(_, step) => self.fail_on_disk(step),
             Event::Lost(tier, step) => self.lose(tier, step),
             Event::Written(step) => self.written = Some(step),
             Event::Unreplicated(step) => self.disk.set(step, Stage::Unreplicated),

@@ -13,7 +13,7 @@ use super::PeerLane;
 use crate::{
     catalog::{attempt::Parent, pointer::Pointer},
     cluster::{Peers, notice::Notice, shared::LocalSavers},
-    util::notify::locked,
+    util::{notify::locked, thread},
 };
 
 /// How many nodes get a pointer.
@@ -123,8 +123,7 @@ impl PeerLane {
                 send(&peers, &job, &outbox);
             }
         };
-        let thread = std::thread::Builder::new().name("tierkeep-pointer".into());
-        state.is_sending = thread.spawn(work).is_ok();
+        state.is_sending = thread::spawn("tierkeep-pointer", work).is_ok();
         if !state.is_sending {
             state.holders.clear();
         }

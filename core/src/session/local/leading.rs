@@ -26,13 +26,13 @@ use crate::{
         shared::LeaderInfo,
     },
     config::redundancy::Redundancy,
-    error::{Context, ErrorKind, Result},
+    error::{ErrorKind, Result},
     ids::Step,
     session::{
         context::{RankStorage, SessionContext},
         start::KnownReplicas,
     },
-    util::notify::locked,
+    util::{notify::locked, thread},
 };
 
 /// How often the leader looks for agents that do not have its record yet.
@@ -130,8 +130,7 @@ impl LocalSession {
             Err(e) => e.is_not_found(),
         };
         let announce = move || keep_announcing(&peers, &lead, &context, &leading, is_set_aside);
-        let thread = std::thread::Builder::new().name("tierkeep-announce".into());
-        thread.spawn(announce).map(drop).with_context(|| "start a thread".into())
+        thread::spawn("tierkeep-announce", announce).map(drop)
     }
 
     /// If this rank is the leader: shows in the bucket that the job is alive, until its start ends.

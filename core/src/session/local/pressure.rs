@@ -18,11 +18,11 @@ use crate::{
         attempt::AttemptRecord,
         timeline::{End, Start, Timeline},
     },
-    error::{Context, Result},
+    error::Result,
     format::paths::CheckpointKey,
     persist::Persister,
     tier::memory::slots::SlotPool,
-    util::{notify::locked, size::human},
+    util::{notify::locked, size::human, thread},
 };
 
 /// The samples are frequent enough for a job that allocates at this rate.
@@ -131,8 +131,7 @@ impl LocalSession {
             }
         };
         self.storage.check_closed()?;
-        let thread = std::thread::Builder::new().name("tierkeep-memory".into()).spawn(work);
-        *watcher = Some(Watcher(stop, thread.with_context(|| "start a thread".into())?));
+        *watcher = Some(Watcher(stop, thread::spawn("tierkeep-memory", work)?));
         Ok(())
     }
 
