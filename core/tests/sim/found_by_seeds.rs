@@ -691,3 +691,9 @@ fn restart_of_an_agent_during_the_first_step_costs_no_later_replicas() {
         Ok(())
     });
 }
+
+/// A thread of the old leader still waits for a frozen node, and the new rank on its node needs its slots.
+#[test]
+fn start_gets_the_memory_of_a_leader_that_still_sends_to_a_frozen_node() {
+    seeds::check_from(3_000_123, 1, 1, trial::run);
+}

@@ -237,6 +237,8 @@ impl Replicas {
             return; // The trainer finds out about the newer attempt itself.
         }
         hosted.end(CloseMode::HandOver);
+        // A thread that waits for a frozen node would keep the lock, and no store would take the slots.
+        hosted.session.storage.ownership.release();
         if let Err(e) = hosted.forget() {
             tracing::warn!("{}: {}", hosted.name(), e.chain());
         }
