@@ -337,6 +337,7 @@ impl RamManager {
         };
         holdings.retain(|(_, holding)| may_go(holding.reason));
         holdings.sort_by_key(|(memory, holding)| (holding.reason, memory.active, holding.age()));
+        let mut refused = Vec::new();
         for (memory, holding) in holdings {
             if !shortage.counts(&memory.ram_dir) {
                 continue;
@@ -352,7 +353,7 @@ impl RamManager {
                 let _ = done.send(evicted); // The request may have gone on.
             });
             match evicted.recv_timeout(THREAD_WAIT) {
-                Ok(Eviction::Refused(why)) => left.last_copies.insert(0, why),
+                Ok(Eviction::Refused(why)) => refused.push(why),
                 Ok(Eviction::Writing) | Err(_) if needs_disk => {
                     (left.is_pending, left.is_copying) = (true, true);
                 }
@@ -360,6 +361,7 @@ impl RamManager {
             }
             shortage = retry()?;
         }
+        left.last_copies.splice(..0, refused); // The error names the first that should have gone.
         left.is_pending |= has_ending_rank(&replicas.node, &shortage);
         retry().map(|_| left) // One may have ended since the last try.
     }
