@@ -79,8 +79,8 @@ const AGAIN: Duration = Duration::from_millis(250);
 /// few nodes for them.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How long the first steps of a start wait for a holder that does not answer. The next node still has room
-/// then, but only what it needs for its own share.
+/// How long the first steps of a start wait for a holder in the job that does not answer. The next node still
+/// has room then, but only what it needs for its own share. A node outside the job may never answer.
 const HOLDER_WITHIN: Duration = Duration::from_secs(3);
 
 /// The step that is being sent to other nodes.
@@ -408,8 +408,10 @@ impl PeerLane {
         let mut refused: BTreeSet<String> = BTreeSet::new();
         let mut trouble: Vec<(String, Error)> = Vec::new();
         let patience = Deadline::after(&*self.context.clock, PATIENCE);
-        let waits_for_holder =
-            || self.slots_to_come() > 0 && self.context.clock.monotonic() < begun + HOLDER_WITHIN;
+        let waits_for = |node: &str| {
+            let is_early = self.context.clock.monotonic() < begun + HOLDER_WITHIN;
+            is_early && self.slots_to_come() > 0 && self.ranks_on(node) > 0
+        };
         let first = self.holders_with_room(key.step.0, manifest.payload.length);
         loop {
             let held: Vec<String> = receipts.iter().map(|r| r.node.clone()).collect();
@@ -426,7 +428,7 @@ impl PeerLane {
                         self.give_up();
                         return Err(e);
                     }
-                    Err(e) if e.kind() == ErrorKind::Unavailable && waits_for_holder() => {
+                    Err(e) if e.kind() == ErrorKind::Unavailable && waits_for(&node) => {
                         self.context.clock.pause(AGAIN);
                     }
                     Err(e) => {

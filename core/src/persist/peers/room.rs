@@ -168,7 +168,7 @@ impl PeerLane {
     }
 
     /// How many ranks save on `node`. Until all ranks have joined, every node is taken to be like this one.
-    fn ranks_on(&self, node: &str) -> usize {
+    pub(super) fn ranks_on(&self, node: &str) -> usize {
         let Some(nodes) = self.node.nodes.get() else {
             return std::sync::Arc::strong_count(&self.node);
         };
