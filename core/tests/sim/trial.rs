@@ -244,10 +244,10 @@ impl Trial {
             }
         }
         if fault.breaks_a_disk() {
-            if self.run.is_stuck && self.can_save_despite(fault) {
+            if self.run.is_stuck && self.setup.slots > 1 {
                 return Err("a save hangs because of one disk".into());
             }
-            self.train_without_disk(fault)?;
+            self.train_without_disk()?;
         }
         if fault == Fault::DiskHangs && self.dice.once_in(2) {
             // Kept steps are still on their way.
@@ -261,18 +261,11 @@ impl Trial {
         Ok(())
     }
 
-    /// With one slot, saves fail until the disk is repaired. And if a kept step has no other disk and no
-    /// spare slot, a save can only wait for the full disk or destroy that step.
-    fn can_save_despite(&self, fault: Fault) -> bool {
-        let Setup { slots, replicas, keep, is_ram_tight, .. } = self.setup;
-        let has_no_place = replicas == 0 && keep != Keep::None && is_ram_tight;
-        slots > 1 && !(fault == Fault::DiskFull && has_no_place)
-    }
-
     /// A disk is broken. Steps still get to other nodes, and if they do, no rank logs the error twice.
-    fn train_without_disk(&mut self, fault: Fault) -> Outcome<()> {
+    fn train_without_disk(&mut self) -> Outcome<()> {
         self.run.disk_errors.clear();
-        if self.can_save_despite(fault) {
+        // With one slot, saves fail until the disk is repaired.
+        if self.setup.slots > 1 {
             (0..2).try_for_each(|_| self.run.save_to_peers())?;
         }
         self.runs().for_each(|run| run.oracle.disk_fails());
@@ -290,7 +283,7 @@ impl Trial {
         let fault = *self.dice.pick(&[Fault::DiskFull, Fault::DiskReadOnly]);
         self.strike(fault);
         self.restart()?;
-        self.train_without_disk(fault)?;
+        self.train_without_disk()?;
         self.clear_faults();
         Ok(())
     }
