@@ -84,6 +84,9 @@ pub struct Member {
     pub leaving: Option<String>,
 }
 
+/// See [`Cluster::expect`].
+type Expected = dyn Fn() -> Option<Vec<String>> + Send + Sync;
+
 /// This agent's membership in the cluster.
 pub struct Cluster {
     running: Arc<Running>,
@@ -97,7 +100,7 @@ pub struct Cluster {
     /// Gossip keys of the labels from the settings, which never change.
     given: BTreeSet<String>,
     /// The names of all agents, if they are known in advance.
-    expected: OnceLock<Vec<String>>,
+    expected: OnceLock<Box<Expected>>,
 }
 
 impl Cluster {
@@ -184,18 +187,19 @@ impl Cluster {
         }
     }
 
-    /// Names all agents of a small cluster, so that this one need not wait for others to appear.
-    pub(crate) fn expect(&self, names: Vec<String>) {
-        self.expected.get_or_init(|| names);
+    /// `names` returns all agents of a small cluster, so that this one need not wait for others to appear.
+    /// They change when a job restarts on other nodes.
+    pub(crate) fn expect(&self, names: impl Fn() -> Option<Vec<String>> + Send + Sync + 'static) {
+        self.expected.get_or_init(|| Box::new(names));
     }
 
     /// Whether the list of members is complete, as far as this agent can know.
     #[must_use]
     pub(crate) fn is_settled(&self) -> bool {
         let now = SystemClock.monotonic();
+        let are_here = |names: Vec<String>| names.iter().all(|name| self.member(name).is_some());
         if let Some(names) = self.expected.get()
-            && (now >= self.running.began + ALONE_AFTER
-                || names.iter().all(|name| self.member(name).is_some()))
+            && (now >= self.running.began + ALONE_AFTER || names().is_some_and(are_here))
         {
             return true;
         }
@@ -321,6 +325,18 @@ mod tests {
 
     fn names(cluster: &Cluster) -> Vec<String> {
         cluster.members().into_iter().map(|member| member.name).collect()
+    }
+
+    #[tokio::test]
+    async fn agent_expects_only_the_nodes_of_the_newest_start() {
+        let lost = settings("lost", &[]);
+        let a = Cluster::join(settings("a", &[&lost]), BTreeMap::new()).await.unwrap();
+        let (start, nodes) = watch::channel(vec!["a".to_owned(), lost.name]);
+        a.expect(move || Some(nodes.borrow().clone()));
+        until("it knows itself", || names(&a) == ["a"]).await;
+        assert!(!a.is_settled());
+        start.send_replace(vec!["a".into()]);
+        assert!(a.is_settled());
     }
 
     /// A job that resumes on it would wait for an answer from the lost one.

@@ -68,7 +68,7 @@ pub(super) struct Job {
     #[serde(skip)]
     dir: PathBuf,
     pub(super) destination: PathBuf,
-    pub(super) nodes: Vec<String>,
+    nodes: Vec<String>,
     is_shared: bool,
     /// Nobody has asked for the agents, so their replicas take only spare memory.
     #[serde(default)]
@@ -125,6 +125,12 @@ impl Job {
         let read = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
         let what = format!("read {}", path.display());
         Ok(Self { dir: dir.into(), ..read.map_err(|source| Error::Io { what, source })? })
+    }
+
+    /// Each start of the job names its nodes in the file.
+    pub(super) fn expect_nodes(&self, cluster: &Cluster) {
+        let dir = self.dir.clone();
+        cluster.expect(move || Some(Self::read(&dir).ok()?.nodes));
     }
 
     /// Returns the lease when the job is over. `idle` is how long the agent waits for a restart.

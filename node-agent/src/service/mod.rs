@@ -127,7 +127,7 @@ fn serve(settings: &Settings, job: Option<&Job>) -> Result<i32, Failure> {
         return Ok(OK);
     };
     if let Some((job, (cluster, _))) = job.zip(around.met.as_ref()) {
-        cluster.expect(job.nodes.clone());
+        job.expect_nodes(cluster);
     }
     // Accept client processes only after the agent has joined its peers. A trainer that connects earlier
     // would start as if there were no other nodes.

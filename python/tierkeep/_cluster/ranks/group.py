@@ -219,7 +219,8 @@ class Group:
         return answer
 
     def _wait(self, is_so: Callable[[], object], seconds: float) -> bool:
-        return until(is_so, seconds, max(self.size - RANKS_MAX, 0) / _POLLS_PER_SECOND)
+        pause = min(self.size / 100, 1) / 1000  # Few ranks may poll more often.
+        return until(is_so, seconds, pause + max(self.size - RANKS_MAX, 0) / _POLLS_PER_SECOND)
 
 
 def of_first_rank(topic: str, value: Any = None) -> Any:

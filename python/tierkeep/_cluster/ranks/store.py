@@ -21,7 +21,7 @@ def until(is_so: Callable[[], object], seconds: float, pause: float = 0.0) -> bo
         waited = time.monotonic() - begun
         if waited >= seconds:
             return False
-        time.sleep(min(0.001 + waited / 10, 0.2) + pause)
+        time.sleep(min(0.0001 + waited / 10, 0.2) + pause)
     return True
 
 
