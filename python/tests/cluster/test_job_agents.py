@@ -53,6 +53,17 @@ def test_agents_launched_by_a_job_survive_a_node_replacement_and_exit_with_it(la
     started([b, c, c, spare], 2).kill()
 
 
+def test_an_agent_has_the_cores_of_all_ranks_of_its_node(lab):
+    a, b = lab.nodes[:2]
+    cores = sorted(os.sched_getaffinity(0))
+    job = Job([a, a, b])
+    job.each(f"os.sched_setaffinity(0, [{cores}[-(rank % 2)]])")
+    assert job.restore(lab.run) == 0
+    found = [os.sched_getaffinity(*agents(node)) for node in (a, b)]
+    assert found == [{cores[0], cores[-1]}, {cores[0]}]
+    job.kill()
+
+
 def test_a_rollback_is_not_repeated_after_the_loss_of_the_leaders_node(lab):
     a, b, spare = lab.nodes[:3]
     job = Job([a, b])

@@ -71,6 +71,8 @@ class Nodes:
         self._plan: Plan | None = None
         self._leads = True
         self._is_one_node = False
+        #: The cores of all ranks of this node, as a bit mask.
+        self._cores = 0
         #: The ranks with this rank's RAM tier. Empty if unknown, or if no node has several ranks.
         self.neighbours: tuple[int, ...] = ()
         self._mesh: Mesh | None = None
@@ -144,10 +146,14 @@ class Nodes:
                 if leads.setdefault(other.node, rank) == rank:
                     nodes[rank] = Node(other, other.node in saving)
             lead_of = [leads[other.node] for other in places]
+            cores = dict.fromkeys(map(str, nodes), 0)
+            for lead, other in zip(lead_of, places, strict=True):
+                cores[str(lead)] |= other.cores
+            found = {"leads": lead_of, "cores": cores}
             if plan.needs_probe([*nodes.values()]):
-                return {"leads": lead_of, "up": {key: it.put() for key, it in probes.items()}}
+                return {**found, "up": {key: it.put() for key, it in probes.items()}}
             is_one = len({(other.node, other.agent_dir) for other in places}) == 1 < group.size
-            return {"leads": lead_of, "plan": choose([{}] * group.size), "is_one_node": is_one}
+            return {**found, "plan": choose([{}] * group.size), "is_one_node": is_one}
 
         def look() -> dict[str, Any]:
             if not self._leads:
@@ -180,6 +186,7 @@ class Nodes:
         try:
             decision = group.decide(lambda: dataclasses.asdict(place), gather, seconds)
             self._leads = self._rank in decision["leads"]
+            self._cores = decision["cores"].get(str(self._rank), 0)
             self._is_one_node = decision.get("is_one_node", False)
             self.neighbours = _neighbours(self._rank, decision["leads"])
             return Plan(**(decision.get("plan") or group.decide(look, choose, seconds)))
@@ -335,6 +342,7 @@ class Nodes:
             with contextlib.suppress(OSError):
                 os.makedirs(os.path.dirname(self._path), exist_ok=True)
         place, settings = self._look(), settings_for(self._path, self._given)
+        place = dataclasses.replace(place, cores=place.cores | self._cores)
         key = JoinKey(self._path, self._given, chosen.is_shared)
         mesh = Mesh(group, place, chosen, key, self._leads, settings["ram_bytes_max"])
         mesh.start()

@@ -36,10 +36,14 @@ from tierkeep.errors import FencedError, InvalidError, UnavailableError
 
 logger = logging.getLogger("tierkeep")
 
-#: Loads only the extension module, and ignores the signals that schedulers send to a whole job.
+#: Takes the cores of all the node's ranks, loads only the extension module, and ignores the signals
+#: that schedulers send to a whole job.
 _PROGRAM = """\
 import _signal, posix, sys
 if posix.fork(): posix._exit(0)
+mask = int(sys.argv.pop(1), 16)
+try: posix.sched_setaffinity(0, [core for core in range(mask.bit_length()) if mask >> core & 1])
+except OSError: pass
 from importlib.machinery import ExtensionFileLoader, ModuleSpec
 for name in "SIGHUP", "SIGUSR1", "SIGUSR2": _signal.signal(getattr(_signal, name), _signal.SIG_IGN)
 _signal.signal(_signal.SIGINT, _signal.SIG_DFL)
@@ -182,7 +186,7 @@ class JobAgent:
         with self._starting:
             if self._released.is_set() or self._is_alive():
                 return
-            python = [sys.executable, "-S", "-c", _PROGRAM, _EXTENSION]
+            python = [sys.executable, "-S", "-c", _PROGRAM, hex(self._place.cores), _EXTENSION]
             env = {"TIERKEEP_LOG": "warn", **os.environ, "PYTHONSAFEPATH": "1"}
             env.pop("_TIERKEEP_ATTACH", None)
             env.pop("_TIERKEEP_START", None)  # `tierkeep run` ends the processes that have it.

@@ -36,6 +36,8 @@ class Place:
     host: str
     #: Equal for ranks that share their RAM tier.
     node: str
+    #: The cores that the process may use, as a bit mask.
+    cores: int
     saves: bool
     is_writable: bool
     #: The disk is read-only or failing, and the bucket can take its place.
@@ -75,6 +77,7 @@ class Place:
             bucket=settings.get("object"),
             host=host,
             node=f"{host} {boot} {nearest(Path(ram)).stat().st_dev} {ram}",
+            cores=sum(1 << core for core in os.sched_getaffinity(0)),
             saves=settings["rank"] in settings["savers"],
             is_writable=os.access(nearest(Path(facts["home"])), os.W_OK)
             and not _is_unreadable(Path(facts["home"], MARKER)),
