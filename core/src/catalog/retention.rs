@@ -200,12 +200,10 @@ fn delete(
     if created == Created::New {
         tracing::info!("deleting {key}: {}", victim.why);
     }
-    tier.delete_all(&[key.file(SEAL), key.file(COMPLETE_MARK)])?;
-    if listing.non_finite {
-        tier.delete(&key.file(NON_FINITE))?;
-    }
+    let mut marks = vec![key.file(SEAL), key.file(COMPLETE_MARK)];
+    marks.extend(listing.non_finite.then(|| key.file(NON_FINITE)));
     let manifests = listing.manifests.iter().map(|rank| key.file(&manifest_name(*rank)));
-    tier.delete_all(&manifests.collect::<Vec<_>>())?;
+    delete_in_turn(tier, &[marks, manifests.collect()])?;
     let begun = if created == Created::New { grace.unix_ms } else { deleted_at(tier, key, grace)? };
     delete_payloads(tier, (key, &listing), grace.end(begun), in_grace)
 }
@@ -228,9 +226,18 @@ fn delete_payloads(
     } else {
         payloads.into_iter().try_for_each(|payload| tier.retire(&payload))?
     }
-    tier.delete(&key.file(TOMBSTONE))?;
-    tier.delete(&key.dir())?;
-    tier.delete(&step_dir(key.step)).map(|()| Collected::All)
+    let rest = [key.file(TOMBSTONE), key.dir(), step_dir(key.step)].map(|name| vec![name]);
+    delete_in_turn(tier, &rest).map(|()| Collected::All)
+}
+
+/// Deletes one group after the other, with one sync. A power cut may bring back any of the files, so the
+/// checkpoint must be invisible whichever they are.
+fn delete_in_turn(tier: &dyn Tier, groups: &[Vec<String>]) -> Result<()> {
+    if tier.kind() == TierKind::Object {
+        groups.iter().try_for_each(|names| tier.delete_all(names))
+    } else {
+        tier.delete_all(&groups.concat())
+    }
 }
 
 /// Whether the tier has the record of an attempt after `newest`. The names mostly show that it has none.

@@ -121,7 +121,7 @@ impl PosixDir {
         if self.durable { crate::util::files::sync_dir(&path) } else { Ok(()) }
     }
 
-    fn confirm_parent(&self, path: &Path) -> Result<()> {
+    pub(crate) fn confirm_parent(&self, path: &Path) -> Result<()> {
         let parent = path.parent().unwrap_or(&self.root);
         if self.durable { crate::util::files::sync_dir(parent) } else { Ok(()) }
     }

@@ -460,9 +460,10 @@ impl Tier for DiskTier {
             let free = self.dir.list(STAGING)?;
             if free.iter().filter(|e| e.name.starts_with(&prefix)).count() < FREE_FILES_MAX {
                 let kept = self.dir.root.join(STAGING).join(format!("free-{file_name}"));
-                match move_file(&path, &kept, true) {
+                match move_file(&path, &kept, false) {
                     Err(e) if e.is_not_found() => return Ok(()),
-                    Ok(()) => return Ok(()),
+                    // Nobody misses the new name after a power cut.
+                    Ok(()) => return self.dir.confirm_parent(&path),
                     Err(_) => {} // The name exists there already, so delete the file.
                 }
             }

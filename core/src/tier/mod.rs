@@ -228,7 +228,7 @@ pub trait Tier: Send + Sync + fmt::Debug {
     /// # Errors
     /// The file may or may not exist.
     fn delete(&self, name: &str) -> Result<()>;
-    /// Deletes files, in few requests if the tier can. The order is not defined.
+    /// Deletes files, with few requests and syncs. Only a bucket may change their order.
     ///
     /// # Errors
     /// The files may or may not exist.
