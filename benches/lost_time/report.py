@@ -9,7 +9,7 @@ from scenario import Scenario, Setting
 from tools import OUR_OPTIONS
 from trials import PARTS, Result
 
-RATIO_TARGETS = {"tierkeep, defaults": 0.33, 'tierkeep, every="auto"': 0.6}
+RATIO_TARGETS = {"tierkeep, defaults": 0.5, "tierkeep, every=1": 0.33}
 COLOURS = ("#e69f00", "#56b4e9", "#0072b2")
 
 Results = dict[Setting, Result]

@@ -34,8 +34,8 @@ import tierkeep
 KEEP_LAST = 2
 OUR_OPTIONS: dict[str, dict[str, Any]] = {
     "tierkeep, defaults": {},
-    'tierkeep, every="auto"': {"every": "auto"},
-    "tierkeep, agent=False": {"agent": False},
+    "tierkeep, every=1": {"every": 1},
+    "tierkeep, every=1, agent=False": {"every": 1, "agent": False},
 }
 
 

@@ -80,6 +80,17 @@ def pytest_collection() -> Iterator[None]:
         gc.enable()
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Most tests name the steps that must be saved, which the default schedule picks by the clock.
+    The manual's code and unchanged scripts run as they do for users.
+    """
+    os.environ["TIERKEEP_EVERY"] = "1"
+    is_as_for_users = item.path.parent.name in ("docs", "attached")
+    if is_as_for_users or "default_schedule" in getattr(item, "fixturenames", ()):
+        del os.environ["TIERKEEP_EVERY"]
+
+
 def pytest_unconfigure() -> None:
     gc.unfreeze()  # Or triton reports its frozen objects as leaks at exit.
 
@@ -92,6 +103,11 @@ def seeded() -> None:
         sys.modules["numpy"].random.seed(SEED % 2**32)
     if "torch" in sys.modules:
         sys.modules["torch"].default_generator.manual_seed(SEED)
+
+
+@pytest.fixture
+def default_schedule() -> None:
+    """For tests that accept whichever steps tierkeep chooses. See `pytest_runtest_setup`."""
 
 
 @pytest.fixture(autouse=True)

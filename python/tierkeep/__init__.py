@@ -4,7 +4,7 @@ while training continues.
     import tierkeep
 
     state = {"model": model, "optim": optimizer, "sched": scheduler}
-    with tierkeep.Checkpointer("/ckpt/llama-7b", every="auto") as ckpt:
+    with tierkeep.Checkpointer("/ckpt/llama-7b") as ckpt:
         for step, batch in ckpt.loop(state, total, data=loader):
             train(state, batch)
 

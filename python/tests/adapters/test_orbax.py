@@ -341,6 +341,7 @@ def test_level_overrules_a_schedule_with_a_warning(root, tmp_path, monkeypatch, 
 @pytest.mark.parametrize(
     ("name", "has_disk"), [("object_every", True), ("object_every", False), ("disk_every", True)]
 )
+@pytest.mark.usefixtures("default_schedule")
 def test_schedule_holds_without_a_warning(root, tmp_path, monkeypatch, caplog, name, has_disk):
     monkeypatch.setenv(f"TIERKEEP_{name.upper()}", "3")
     bucket = tmp_path / "arrays"

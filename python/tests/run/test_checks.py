@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import numpy as np
 import pytest
 
 import tierkeep
 from tierkeep._run import checks
-from tierkeep._run.checks import schedule
-from tierkeep._run.checks.base import Check, Saved
+from tierkeep._run.checks.base import Check
 
 METHODS = {name for name in vars(Check) if not name.startswith("_")}
 
@@ -53,17 +50,3 @@ def test_only_the_first_step_without_a_save_runs_checks(run, calls):
         for step in range(1, 100):
             ckpt.step(step, {"w": np.zeros(4)})
         assert calls == ["opened", "skipped"]
-
-
-@pytest.mark.parametrize(("stall", "lines"), [(0.04, 0), (0.06, 1), (2.0, 1)])
-def test_default_schedule_is_reported_once_above_five_percent(capsys, monkeypatch, stall, lines):
-    counters = {"stall_seconds": 100.0}  # The first save has allocated the slots.
-    session = SimpleNamespace(is_first=True, counters=lambda: counters)
-    policy = SimpleNamespace(is_default=True)
-    cost = schedule.DefaultCost(SimpleNamespace(session=session, policy=policy))
-    clock = SimpleNamespace(monotonic=lambda: step + counters["stall_seconds"])
-    monkeypatch.setattr(schedule, "time", clock)
-    for step in range(1, 1000):
-        counters["stall_seconds"] += stall
-        cost.saved(Saved(step, {}, {}, is_scheduled=True, is_repeated=False))
-    assert capsys.readouterr().err.count("of its time in saves") == lines

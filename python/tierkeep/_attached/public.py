@@ -40,8 +40,7 @@ def attach(
             manager's own folder.
         folder: If the script has several managers, pass the folder of the one that saves the full
             training state.
-        options: All other keyword arguments are passed to `Checkpointer`. If you leave out `every`,
-            `attach` uses `every="auto"`.
+        options: All other keyword arguments are passed to `Checkpointer`.
 
     Raises:
         InvalidError: None of these frameworks has been imported, or tierkeep does not support the

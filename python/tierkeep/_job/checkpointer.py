@@ -94,7 +94,7 @@ class Checkpointer:
     """Saves the state of a training job, and restores it after any failure.
 
         state = {"model": model, "optim": optimizer, "sched": scheduler}
-        with tierkeep.Checkpointer("/ckpt/llama-7b", every="auto") as ckpt:
+        with tierkeep.Checkpointer("/ckpt/llama-7b") as ckpt:
             for step, batch in ckpt.loop(state, total, data=loader):
                 train(state, batch)
 
@@ -128,8 +128,10 @@ class Checkpointer:
             `s3://bucket/root/run`. The directory may be shared by all nodes, or be on each node's
             own disk. A URL may also begin with `gs://`, `az://` or `file://`.
         every: The number of steps between two saves. The methods `loop` and `step` save each step
-            that is a multiple of this number. The default is 1. With `"auto"`, tierkeep chooses the
+            that is a multiple of this number. With `"auto"`, the default, tierkeep chooses the
             steps for each tier itself, based on the cost of a save and on how often failures occur.
+            If you set `every_minutes`, `disk_every` or `object_every`, or keep all steps with
+            `keep_every=1`, the default is 1.
         disk: For a run in a bucket, a directory on this node that also keeps the checkpoints. They
             are written to `<disk>/<run>` before they are uploaded, where `<run>` is the last part
             of the bucket URL. If a run with another URL already uses that folder, tierkeep chooses
@@ -433,8 +435,7 @@ class Checkpointer:
 
     @every.setter
     def every(self, every: int) -> None:
-        self._policy.every, self._policy.auto = every, None
-        self._policy.is_default = False
+        self._policy.set_every(every)
 
     @property
     def last_error(self) -> TierkeepError | None:
@@ -687,6 +688,7 @@ class Checkpointer:
         request = Request(read_only, strict, include, exclude, rename, cast, grow, apply_changes)
         request = request.checked()
         rollback, read_only, accept_older = map(flag, (rollback, read_only, accept_older))
+        _atexit.before_restore(self._session.name)
         self._restorer.check(state, request)
         if not read_only and self._is_left_to_launcher():
             launcher.begin()
@@ -724,12 +726,16 @@ class Checkpointer:
     ) -> Save | None:
         """Saves `state` if a save is due at this step. Call it after every training step.
 
-        A save is due if `step` is a multiple of `every`. It is also due if your step numbers have
-        jumped over a multiple, as from 8 to 12 with `every=10`. With `every="auto"`, tierkeep
-        decides which steps are due.
+        By default, tierkeep decides which steps are due. A step with `tags` always is. If the last
+        step was not due, `close` saves it, from the `state` that you have passed. If your script
+        has changed the weights by then, the run resumes from the checkpoint before it.
+
+        If `every` is a number, a save is due if `step` is a multiple of it. It is also due if your
+        step numbers have jumped over a multiple, as from 8 to 12 with `every=10`.
 
         In a single-process job with `keep_best`, a step can also be due because its `metrics` are
-        among the best so far.
+        among the best so far. Several ranks with `keep_best` save every step, unless you set
+        `every`.
 
         A checkpoint contains no gradients. So if you accumulate them over several steps, a save
         that is due waits for the step in which the optimizer uses them.
@@ -745,9 +751,10 @@ class Checkpointer:
                 mistake early. You also get this error if the step is saved already with other
                 weights, because only `save` replaces a checkpoint.
         """
+        self._schedule.expect_metrics()
         if self._schedule.wants(step, metrics, may_accumulate=True, has_tags=bool(tags)):
             return self.save(step, state, metrics=metrics, tags=tags)
-        self._schedule.keep_for_close(lambda: state, metrics)
+        self._schedule.keep_for_close(lambda: state, metrics, state)
         self._schedule.skip(state)
         return None
 
@@ -887,6 +894,8 @@ class Checkpointer:
                 checkpoint.
         """
         step = unsigned("step", step)
+        if step == self._restorer.newest_step:
+            self._closer.catch_up()
         self._session.handle.pin(step, True)
         if self._publisher is not None:
             self._publisher.send(step)
@@ -909,6 +918,7 @@ class Checkpointer:
         """
         levels = ("ram", "peer", "disk", "object")[: 3 + ("object" in self.settings)]
         seconds("timeout_s", timeout_s)
+        self._closer.catch_up()
         self._saves.wait_all(choice(*levels)("level", level or levels[-1]), timeout_s)
 
     def stop_requested(self) -> bool:
@@ -924,9 +934,9 @@ class Checkpointer:
         In a single-process job, the first `ckpt.step` after the signal saves, even if no save is
         due, and `stop_requested` then returns True.
 
-        In a job with several ranks, all ranks stop after the same step, at most `3 * every` steps
-        after the signal. That step is a multiple of `every`, so the method `step` saves it. This
-        last save is never skipped, and goes to disk regardless of `disk_every`.
+        In a job with several ranks, all ranks stop after the same step, which the method `step`
+        saves. That takes some seconds by default, and at most `3 * every` steps if `every` is a
+        number. This last save is never skipped, and goes to disk regardless of `disk_every`.
 
         In the middle of gradient accumulation, both the save and the stop are put off until the
         optimizer has stepped.

@@ -11,7 +11,7 @@ from tierkeep._base.settings._checks import flag
 from tierkeep._job.parts import HasParts, parts_of
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._request import Request
-from tierkeep._run import _rollback
+from tierkeep._run import _atexit, _rollback
 from tierkeep._run._restorer import Part, fill
 from tierkeep._state._script import split_record
 from tierkeep._tierkeep import Found, Reader
@@ -56,6 +56,7 @@ class Finder:
                 "resume_from is for Checkpointer.restore. To continue from an old checkpoint, "
                 f"leave it out, and {advice}"
             )
+        _atexit.before_restore(self._session.name)
         found = self._restorer.find(
             step,
             attempt,

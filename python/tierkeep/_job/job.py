@@ -237,12 +237,14 @@ class Job(Finder):
             may_accumulate: the script may accumulate gradients over several steps, so a save or a
                 stop waits for the update.
             may_stop: False if a signal is the framework's business.
-            state: returns what to save if the script ends while a save waits for the update.
+            state: for a script's own loop. It returns what to save if this step is the last one.
         """
         schedule = self._schedule
         if self._is_own_loop:
             schedule.listener.take_ctrl_c()
             may_stop &= not schedule.is_stop_checked
+        if state is not None:
+            schedule.expect_metrics()
         if before is None:
             is_due = schedule.wants(step, metrics, may_accumulate=may_accumulate)
         elif may_accumulate:
@@ -253,7 +255,7 @@ class Job(Finder):
             self._stop.has_happened = True
             return Action.SAVE_AND_STOP
         if not is_due and state is not None:
-            schedule.keep_for_close(state, metrics)
+            schedule.keep_for_close(state, metrics, self._restorer.gradients.modules)
         return Action.SAVE if is_due else Action.CONTINUE
 
     def will_save(self, *, may_skip: bool = False, is_slow: bool = False) -> None:

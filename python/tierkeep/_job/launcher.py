@@ -17,18 +17,14 @@ import functools
 import os
 import sys
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from tierkeep._base import _status
 from tierkeep._base.settings._address import run_key
-from tierkeep._base.settings._checks import setting
 from tierkeep._run import _stop, _supervisor
 from tierkeep.errors import InvalidError
-
-#: With one of these settings, the user has chosen a schedule.
-_SCHEDULES = ("every", "every_minutes", "disk_every", "object_every")
 
 #: The trainer of this process that saves to the run.
 _owner: weakref.ref[Any] | None = None
@@ -90,18 +86,10 @@ def refuse_rollback(why: str) -> None:
         raise InvalidError(f"--rollback-to does not apply to {why}")
 
 
-def default_every(given: Mapping[str, Any]) -> str | None:
-    """`"auto"`, unless the user has chosen a schedule."""
-    has_schedule = any(setting(name, given.get(name), "") for name in _SCHEDULES)
-    return None if has_schedule else "auto"
-
-
 def options(model: Any) -> dict[str, Any]:
     """The arguments of the callback."""
     is_peft = any(getattr(module, "peft_config", None) for module in model.modules())
-    every = default_every({})
-    chosen = {"every": every, "trainable_only": is_peft, "stop_signals": _stop.with_ignored()}
-    return {**places(), **chosen}
+    return {**places(), "trainable_only": is_peft, "stop_signals": _stop.with_ignored()}
 
 
 def claim(trainer: Any, continues: bool) -> None:

@@ -85,14 +85,15 @@ class Closer:
         self._restorer.checks.run(Check.ended, end)
 
     def save_left_step(self) -> None:
-        """Before a clean close: saves the state of a loop that the script has left in a step, or
-        while a save was waiting for an update.
+        """Before a clean close: saves the newest step if the script has left its loop in it, or if
+        no save was due at its end.
         """
         session, saved = self._session, self.saves.saved_step()
-        left = self.left_step.take(self._restorer.newest_step, saved) or self._take_owed(saved)
-        if left is None:
-            return
         try:
+            self.save_pending_step()
+            left = self.left_step.take(self._restorer.newest_step, saved) or self._take_changed()
+            if left is None:
+                return
             # No tier may skip the step that the run resumes from.
             if self.saves.newest is not None:
                 session.handle.end_with(saved)
@@ -103,25 +104,52 @@ class Closer:
         except (InvalidError, RuntimeError) as error:  # The script may have freed its model since.
             if self._saver.capacity.refusal:
                 raise
-            logger.warning(
-                "step %d, in which the loop was left, is not saved: %s", left.step, error
-            )
+            logger.warning("the last step, %d, is not saved: %s", self._restorer.newest_step, error)
 
-    def _take_owed(self, saved: int) -> Left | None:
-        owed, self._schedule.owed = self._schedule.owed, None
-        if owed is None or owed.at_close is None or self._restorer.newest_step <= saved:
+    def save_pending_step(self) -> None:
+        """Saves the newest step that was not due, if the run can resume from it."""
+        unsaved = self._schedule.unsaved
+        if unsaved.is_pending() and unsaved.is_unchanged() and not self._has_unused_gradients():
+            last = unsaved.take()
+            self._saver.save(last.step, last.state, last.metrics, ())
+
+    def catch_up(self) -> None:
+        """Before a call that needs the newest step, or replaces it. Of several ranks, only one may
+        be making that call.
+        """
+        session, unsaved = self._session, self._schedule.unsaved
+        if session.world_size == 1 and session.is_usable and unsaved.is_between_steps():
+            with contextlib.suppress(FencedError):
+                self.save_pending_step()
+
+    def give_way(self, run: str) -> None:
+        """Before a restore of `run` by this Checkpointer or by another one."""
+        if self._session.is_usable and self._session.name == run:
+            self.catch_up()
+
+    def _has_unused_gradients(self) -> bool:
+        return self._schedule.owed is not None or bool(self._restorer.gradients.waiting())
+
+    def _take_changed(self) -> Left | None:
+        """The pending step that the run cannot resume from."""
+        unsaved, restorer = self._schedule.unsaved, self._restorer
+        if not unsaved.is_pending():
             return None
-        if (
-            self._session.is_first
-            and self._restorer.gradients.updates() > self._saver.updates_at_save
-        ):
+        if not unsaved.is_unchanged():
+            why = "the script has changed the weights after step %d"
+            advice = "call save(step, state) before you change them"
+        else:
+            why = "training has ended at step %d with gradients that no optimizer has used"
+            advice = "call save(step, state) after the loop"
+        has_trained = restorer.gradients.updates() > self._saver.updates_at_save
+        if self._session.is_first and (has_trained or not self._has_unused_gradients()):
             logger.warning(
-                "training has ended at step %d with gradients that no optimizer has used. That "
-                "step is saved for load and export, but the next start resumes from step %d. To "
-                "resume from the last step, call save(step, state) after the loop",
-                *(self._restorer.newest_step, saved),
+                "%s. That step is saved for load and export, but the next start resumes from step "
+                "%d. To resume from the last step, %s",
+                *(why % restorer.newest_step, self.saves.saved_step(), advice),
             )
-        return owed.at_close()
+        self._schedule.owed = None
+        return unsaved.take()
 
     def finish(self) -> None:
         """Waits and raises as `close` does, for a Checkpointer that was garbage-collected. The rank

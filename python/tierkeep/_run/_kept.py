@@ -34,6 +34,10 @@ class KeptSteps:
         #: The multiples of these numbers stay for ever.
         self.intervals = [n for n in map(settings.get, KEPT) if n]
 
+    @property
+    def keeps_best(self) -> bool:
+        return self._count > 0
+
     def is_evaluation(self, step: int, metrics: Mapping[str, Any] | None) -> bool:
         """Whether this step has a new value, and the step before had none. Call it at each step.
         It reads no tensor, which would wait for the device.

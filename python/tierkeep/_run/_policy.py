@@ -13,6 +13,18 @@ from tierkeep.errors import InvalidError
 
 #: The multiples of these settings stay for ever.
 KEPT = ("keep_every", "object_keep_every")
+_INTERVALS = ("every_minutes", "disk_every", "object_every")
+
+
+def chosen_every(options: Mapping[str, Any]) -> int | str:
+    """The value of `every`. If other settings count steps or minutes, it is 1 by default."""
+
+    def given(name: str) -> str:
+        return str(setting(name, options.get(name), ""))
+
+    counts = any(map(given, _INTERVALS)) or "1" in map(given, KEPT)
+    every: int | str = 1 if counts and not given("every") else value("every", options)
+    return every
 
 
 class Policy:
@@ -22,8 +34,8 @@ class Policy:
         def is_set(name: str) -> bool:
             return bool(setting(name, arguments[name], "") != "")
 
-        every = value("every", arguments)
-        self.every: int = 1 if every == "auto" else every
+        every = chosen_every(arguments)
+        self.every = every if isinstance(every, int) else 1
         self.pause_s: float = 60 * value("every_minutes", arguments)
         #: With `every="auto"`: the bytes a day for the disk and the bucket. The schedule itself is
         #: in the core (`checkpointer/auto.rs`).
@@ -36,7 +48,7 @@ class Policy:
         else:
             self.auto = tuple(value(name, arguments) for name in having(AUTO))
         #: Nobody has chosen when to save.
-        self.is_default = not (is_set("every") or is_set("every_minutes"))
+        self.is_default = every == "auto" and not is_set("every")
         self.capture: str = value("capture", arguments)
         #: None: scheduled saves wait for a slow tier, and are skipped during an outage.
         self.busy: str | None = value("busy", arguments) if is_set("busy") else None

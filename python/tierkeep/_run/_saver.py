@@ -83,7 +83,7 @@ class Saver:
         self.saves.add(save, self._skips.after_save(save, may_skip=may_skip))
         self._session.stager.raise_wrong_copy()
         is_repeated = last is not None and last.step == number
-        saved = Saved(number, state, metadata[0], is_scheduled, is_repeated)
+        saved = Saved(number, state, metadata[0], is_repeated)
         self._restorer.checks.run(Check.saved, saved)
         if self.publisher is not None:
             self.publisher.look_at(state)

@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from tierkeep._base import _advice
-from tierkeep._base.settings._checks import integer, numbers
+from tierkeep._base.settings._checks import integer
 from tierkeep._run import _stop, _supervisor
 from tierkeep._run._agreement import Agreement
-from tierkeep._run._left_step import Left
+from tierkeep._run._last_step import LastStep
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._session import Session
 from tierkeep._run.checks.base import Check
@@ -45,8 +45,6 @@ class Owed:
 
     #: Whether one of the steps in its place would have gone to a tier that leaves out others.
     is_promoted: bool = False
-    #: Returns what to save if the script ends before the update.
-    at_close: Callable[[], Left] | None = None
 
 
 class Schedule:
@@ -58,6 +56,7 @@ class Schedule:
         self._kept, self._agreement = restorer.kept, Agreement(session)
         self._update = _UpdateWait(restorer.gradients, self._agreement)
         self.owed: Owed | None = None
+        self.unsaved = LastStep(restorer)
         # The attempt and the step for which `every="auto"` has last asked for a save.
         self._auto_saved: tuple[int | None, int] | None = None
         self.listener = _stop.Listener(session, policy.stop_signals)
@@ -98,6 +97,7 @@ class Schedule:
                 self._session.handle.stop_requested(number, self._policy.every, True)
             return True
         self._is_asked = self._is_scheduled_at_update(number, before)
+        self._is_asked |= has_tags and bool(self._policy.auto)
         is_rare = number - before >= _EPOCH_STEPS_MIN
         may_count = metrics is not None and (is_evaluation or is_rare or self._policy.auto)
         if may_count and not self._is_asked and self._kept.is_among_best(metrics):
@@ -215,12 +215,18 @@ class Schedule:
         self._is_asked = True
 
     def keep_for_close(
-        self, state: Callable[[], Any], metrics: Mapping[str, float | None] | None
+        self, state: Callable[[], Any], metrics: Mapping[str, float | None] | None, watched: Any
     ) -> None:
-        """After a step without a save, which may be the script's last although a save is owed."""
-        if self.owed is not None:
-            step = self._restorer.newest_step
-            self.owed.at_close = lambda: Left(step, state(), numbers(metrics))
+        """After a step without a save, which may be the script's last. See `LastStep.note`."""
+        if self._policy.auto or self.owed is not None:
+            self.unsaved.note(state, metrics, watched)
+
+    def expect_metrics(self) -> None:
+        """The script passes its metrics to `step`. Several ranks could not tell which steps are the
+        best without waiting for each other, so by default they save all.
+        """
+        if self._policy.is_default and self._session.world_size > 1 and self._kept.keeps_best:
+            self._policy.set_every(1)
 
     def skip(self, state: Any) -> None:
         """Called in place of a save, for a step that is not due."""
@@ -237,6 +243,7 @@ class Schedule:
     def end_save(self, step: int, metrics: Mapping[str, float]) -> None:
         """A save in the middle of an accumulation does not replace the owed one."""
         self._kept.was_saved(step, metrics)
+        self.unsaved.forget()
         if self.owed is not None and not self._update.is_waiting:
             owed, self.owed = self.owed, None
             if owed.is_promoted:
@@ -290,13 +297,15 @@ class Schedule:
             return asked and self._session.world_size == 1
         handle = self._session.handle
         step = self._restorer.newest_step
-        if self._policy.auto:
+        # A script that only calls `save` follows no schedule.
+        has_plans = self._policy.auto and (self.step_calls or not self._policy.is_default)
+        if has_plans:
             own = handle.auto_stop_requested(step, asked)
         else:
             own = handle.stop_requested(step, self._policy.every, asked)
         if not own and self._session.world_size == 1:
             return False
-        is_unsure = handle.misses_plans() if self._policy.auto else handle.may_miss_stop()
+        is_unsure = handle.misses_plans() if has_plans else handle.may_miss_stop()
         # This caller does not save when it stops, so a stop that was put off waits for a save.
         is_ready = not self._agreement.has_declined
         return self._agreement.stops(step, own, is_unsure=is_unsure, is_ready=is_ready)

@@ -9,6 +9,7 @@ go to disk while the training waits.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import logging
 import os
@@ -20,7 +21,6 @@ from accelerate import Accelerator
 
 from tierkeep._base._advice import WayIn
 from tierkeep._base._facts import Restored
-from tierkeep._base.settings._checks import setting
 from tierkeep._base.settings._retention import keeping
 from tierkeep._job import edits, launcher
 from tierkeep._job.carried_files import FILES
@@ -32,6 +32,7 @@ from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._restore._request import Request
 from tierkeep._run import _rollback
+from tierkeep._run._policy import chosen_every
 from tierkeep._run.checks.base import Framework
 from tierkeep._state._rng import Rng
 from tierkeep._tierkeep import Save
@@ -74,8 +75,8 @@ class Keeper:
         destination, every, options: These are passed to `tierkeep.Checkpointer`, and that
             `Checkpointer` is available as `keeper.ckpt`. If the accelerator's project configuration
             sets `total_limit`, tierkeep uses that number as the default for `keep_last`. If it sets
-            `automatic_checkpoint_naming` without a limit, all checkpoints stay by default, as they
-            do in Accelerate, unless `every` is `"auto"`.
+            `automatic_checkpoint_naming` without a limit, and you set `every` to a number, all
+            checkpoints stay by default, as they do in Accelerate.
         trainable_only: If True, frozen parameters are left out of the checkpoints, as described for
             `tierkeep.torch.training_state`.
 
@@ -95,8 +96,9 @@ class Keeper:
         _common.check(accelerator)
         check_accelerator(accelerator)
         self.accelerator = accelerator
-        project, is_auto = accelerator.project_configuration, setting("every", every, "") == "auto"
-        if project.total_limit or (project.automatic_checkpoint_naming and not is_auto):
+        project = accelerator.project_configuration
+        self._is_auto = chosen_every({"every": every, **options}) == "auto"
+        if project.total_limit or (project.automatic_checkpoint_naming and not self._is_auto):
             options = keeping(project.total_limit, options)
         self._trained: dict[int, State] | None = {} if trainable_only else None
         self.ckpt = Checkpointer(destination, every=every, **options)
@@ -165,10 +167,9 @@ class Keeper:
         In the middle of gradient accumulation, a save or a stop waits for the optimizer's step, as
         in `Checkpointer.step`.
         """
-        action = self._job.after_step(
-            step, metrics=metrics, may_accumulate=True, state=lambda: self._to_save(step)
-        )
-        if action is Action.CONTINUE:
+        state = functools.partial(self._to_save, self._all(), step)
+        action = self._job.after_step(step, metrics=metrics, may_accumulate=True, state=state)
+        if action is Action.CONTINUE and not (tags and self._is_auto):
             return None
         save = self.save(step, metrics=metrics, tags=tags)
         if action is Action.SAVE_AND_STOP:
@@ -179,10 +180,9 @@ class Keeper:
         self, step: int, *, metrics: Mapping[str, float] | None = None, tags: Iterable[str] = ()
     ) -> Save:
         """Saves now, regardless of `every`. See `Checkpointer.save` for the details."""
-        return self.ckpt.save(step, self._to_save(step), metrics=metrics, tags=tags)
+        return self.ckpt.save(step, self._to_save(self._all(), step), metrics=metrics, tags=tags)
 
-    def _to_save(self, step: int) -> Any:
-        held = self._all()
+    def _to_save(self, held: RankState, step: int) -> Any:
         self._job.will_save(is_slow=bool(self._hooks.savers))
         self._hooks.call(step)
         return held.saved

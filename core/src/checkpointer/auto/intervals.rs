@@ -3,7 +3,8 @@
 //!
 //! # Invariants
 //!
-//! - A tier's interval is never shorter than its limit in bytes a day allows, nor than twice its last copy.
+//! - A durable tier's interval is never shorter than its limit in bytes a day allows, nor than twice its last
+//!   copy.
 //! - A slower tier never has a shorter interval than a faster one.
 
 use crate::{
@@ -24,7 +25,14 @@ const ASSUMED_SHARE: [f64; 3] = [1.0, 0.5, 0.1];
 /// The share of a background copy's time that training loses. benches/suite has about half of this.
 pub(super) const SLOWDOWN: f64 = 0.05;
 
-const SHORTEST: Intervals = [1.0, 10.0, 60.0];
+/// For the disk and the bucket.
+const SHORTEST: [f64; 2] = [10.0, 60.0];
+
+/// Saves that take this share of the time are free for all purposes, however rare failures are.
+const FREE_SHARE: f64 = 0.001;
+
+/// No save takes less, even if a coarse clock says so.
+const COST_MIN: f64 = 1e-4;
 
 /// The share of the training time that the daily limits may cost without a warning.
 const LIMIT_COST_MAX: f64 = 0.05;
@@ -69,11 +77,10 @@ impl Estimates {
         24.0 * HOUR * self.bytes as f64 / self.bytes_per_day_max[tier - 1].max(1) as f64
     }
 
-    /// With two slots, the second save after a step would wait for that step's copy to disk.
+    /// With two slots, the second save after a step would wait for that step's copies.
     fn shortest_in_ram(&self, config: &Config) -> f64 {
         let has_two_slots = config.slots == 2 && !self.has_spare_memory;
-        let for_disk = if has_two_slots { 0.6 * self.copies[1] } else { 0.0 };
-        SHORTEST[0].max(2.0 * self.copies[0]).max(for_disk)
+        if has_two_slots { (2.0 * self.copies[0]).max(0.6 * self.copies[1]) } else { 0.0 }
     }
 
     /// The intervals in the long run.
@@ -85,9 +92,10 @@ impl Estimates {
             let share = (failures[tier] + ASSUMED_SHARE[tier]) / (failures[0] + 1.0);
             (2.0 * cost * lifetime / share).sqrt().min(HOUR)
         };
-        let ram = young(stall + SLOWDOWN * self.copies[0], 0).max(self.shortest_in_ram(config));
+        let cost = (stall + SLOWDOWN * self.copies[0]).max(COST_MIN);
+        let ram = young(cost, 0).min(cost / FREE_SHARE).max(self.shortest_in_ram(config));
         let durable = |tier: usize, serves: usize| {
-            let floor = SHORTEST[tier].max(self.limit(tier)).max(2.0 * self.copies[tier]);
+            let floor = SHORTEST[tier - 1].max(self.limit(tier)).max(2.0 * self.copies[tier]);
             young(SLOWDOWN * self.copies[tier], serves).max(floor).max(ram)
         };
         // Each interval is a multiple of the one before, so that no tier needs saves of its own.

@@ -282,3 +282,12 @@ fn host_that_runs_ahead_of_its_device_still_plans_every_few_steps() {
     }
     assert!(furthest <= 4, "{furthest}");
 }
+
+#[test]
+fn save_that_is_nearly_free_is_frequent_and_one_that_is_not_follows_the_failures() {
+    let interval = |stall: f64| {
+        Estimates { stalls: vec![stall], bytes: 1, ..SMALL.estimates() }.current(&config(), DAY)[0]
+    };
+    assert!((0.1..0.3).contains(&interval(0.0002)), "{}", interval(0.0002));
+    assert!((400.0..600.0).contains(&interval(1.0)), "{}", interval(1.0));
+}

@@ -33,7 +33,7 @@ class Setting(NamedTuple):
 
 TOPICS = {
     "Settings that most jobs need": (
-        Setting("every", _checks.steps_or_auto, VARIABLE | FLAG | SCHEDULE, default=1),
+        Setting("every", _checks.steps_or_auto, VARIABLE | FLAG | SCHEDULE, default="auto"),
         Setting("disk", None, FLAG),
         Setting("capture", choice("now", "overlap"), VARIABLE, default="now"),
         Setting("init_from", path),

@@ -535,8 +535,5 @@ def _others(manager: Manager) -> list[Manager]:
 
 
 def _options(asked: plan.Plan, manager: Manager) -> dict[str, Any]:
-    usual = {
-        "every": launcher.default_every(asked.options),
-        "stop_signals": signals.defaults(with_sigterm=not manager.handles_sigterm()),
-    }
-    return {**usual, **asked.options}
+    stop_signals = signals.defaults(with_sigterm=not manager.handles_sigterm())
+    return {"stop_signals": stop_signals, **asked.options}

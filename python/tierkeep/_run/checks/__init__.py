@@ -19,13 +19,13 @@ from tierkeep._run.checks.left_out import LeftOut
 from tierkeep._run.checks.missing import MissingState
 from tierkeep._run.checks.other_tools import OtherTools
 from tierkeep._run.checks.ranks import RankCheck
-from tierkeep._run.checks.schedule import DefaultCost, Steps
+from tierkeep._run.checks.schedule import Steps
 
 logger = logging.getLogger("tierkeep")
 
 P = ParamSpec("P")
 
-CHECKS = (OtherTools, LeftOut, Steps, BestMetric, DefaultCost, MissingState, RankCheck)
+CHECKS = (OtherTools, LeftOut, Steps, BestMetric, MissingState, RankCheck)
 
 
 class Checks:

@@ -57,8 +57,6 @@ class Saved(NamedTuple):
     step: int
     state: Any
     metrics: Mapping[str, float]
-    #: The schedule has asked for it, and not the script.
-    is_scheduled: bool
     #: The save before it had the same step.
     is_repeated: bool
 

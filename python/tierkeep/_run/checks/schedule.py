@@ -1,22 +1,13 @@
-"""Warns of steps that go back or stay unsaved, and of the cost of the default schedule."""
+"""Warns of steps that go back or stay unsaved."""
 
 from __future__ import annotations
 
 import logging
-import time
 
-from tierkeep._base import _advice, _status
-from tierkeep._run.checks.base import Check, End, Saved
+from tierkeep._base import _advice
+from tierkeep._run.checks.base import Check, End
 
 logger = logging.getLogger("tierkeep")
-
-_SHARE_MAX = 0.05
-#: A smaller loss is not worth a line, whatever its share is.
-_SECONDS_MIN = 3.0
-#: The first saves allocate the slots, and say nothing about the later ones.
-_FIRST_SAVES = 3
-#: Reading the stall has a cost, and one slow save is no habit.
-_SAVES_A_LOOK = 10
 
 
 class Steps(Check):
@@ -46,7 +37,7 @@ class Steps(Check):
         elif end.attempted_step == end.step:
             return  # The save has failed, and its error was reported.
         elif policy.auto:
-            why = 'every="auto" does not know which step is the last'
+            why = "no save was due at the last step"
         elif not end.step_calls:
             why, advice = "no save was due", "end the training at a step that `every` divides"
         elif newest is None:
@@ -61,33 +52,3 @@ class Steps(Check):
             "the last step, %s",
             *(end.step, saved, why, advice),
         )
-
-
-class DefaultCost(Check):
-    """Reports once if a job loses much time to the default schedule, which saves every step."""
-
-    _saves = 0
-    #: The time and the sum of the stalls after the first saves.
-    _first: tuple[float, float] | None = None
-    _has_reported = False
-
-    def saved(self, save: Saved) -> None:
-        session = self.facts.session
-        if not (save.is_scheduled and self.facts.policy.is_default and session.is_first):
-            return
-        self._saves += 1
-        if self._has_reported or self._saves % _SAVES_A_LOOK != _FIRST_SAVES:
-            return
-        now, stall_seconds = time.monotonic(), session.counters()["stall_seconds"]
-        if self._first is None:
-            self._first = (now, stall_seconds)
-            return
-        elapsed = now - self._first[0]
-        lost = stall_seconds - self._first[1]
-        if lost >= _SECONDS_MIN and lost > _SHARE_MAX * elapsed:
-            self._has_reported = True
-            _status.report(
-                f"this job spends {100 * lost / elapsed:.0f} % of its time in saves, because it "
-                'saves after every step by default. Pass every="auto", or a number of steps, or '
-                "set TIERKEEP_EVERY"
-            )

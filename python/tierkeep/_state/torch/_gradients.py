@@ -93,6 +93,16 @@ class Gradients:
         register = sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook
         add_hook(self._changes, register, uncompiled(note))
 
+    @property
+    def modules(self) -> list[Any]:
+        """The modules of the state."""
+        return list(self._modules.values())
+
+    @property
+    def optimizers(self) -> list[Any]:
+        """The optimizers of the state."""
+        return list(self._optimizers.values())
+
     def updates(self) -> int:
         """How often the state's optimizers have stepped."""
         return self._updates

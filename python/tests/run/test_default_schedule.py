@@ -1,0 +1,158 @@
+"""A script that sets no schedule, and calls `step` in a loop of its own."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import logging
+
+import pytest
+import torch
+from processes import ended, start
+from same import same
+
+import tierkeep
+from tierkeep._run._policy import chosen_every
+
+pytestmark = pytest.mark.usefixtures("default_schedule")
+
+
+def new_state():
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(3, 4), torch.nn.BatchNorm1d(4))
+    return {"model": model, "optim": torch.optim.AdamW(model.parameters())}
+
+
+def backward(state, step):
+    batch = torch.randn(5, 3, generator=torch.Generator().manual_seed(step))
+    state["model"](batch).pow(3).sum().backward()
+
+
+def train(state, step):
+    backward(state, step)
+    state["optim"].step()
+    state["optim"].zero_grad()
+
+
+def train_until_unsaved(ckpt, state):
+    """Returns the last step, at which no save was due."""
+    ckpt.restore(state)
+    for step in range(1, 100_000):
+        train(state, step)
+        if ckpt.step(step, state) is None and step > 3:
+            return step
+    raise AssertionError("every step was saved")
+
+
+def swap_in_an_average(state):
+    for parameter in state["model"].parameters():
+        parameter.data.mul_(0.5)
+
+
+def evaluate(state):
+    with torch.no_grad():
+        state["model"].eval()(torch.ones(2, 3))
+
+
+#: What a script does between its last step and `close`, and whether the step can still be resumed.
+ENDINGS = {
+    "nothing": (lambda state: None, True),
+    "an evaluation": (evaluate, True),
+    "averaged weights": (swap_in_an_average, False),
+    "other weights": (lambda state: state["model"].load_state_dict(FIRST), False),
+    "a cast": (lambda state: state["model"].bfloat16(), False),
+    "half a step": (lambda state: backward(state, 0), False),
+    "an update": (lambda state: train(state, 0), False),
+}
+FIRST = copy.deepcopy(new_state()["model"].state_dict())
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.parametrize("closes", [True, False])
+def test_longer_run_equals_a_plain_script_whatever_followed_the_loop(run, caplog, ending, closes):
+    end, is_resumable = ENDINGS[ending]
+    ckpt, state = tierkeep.Checkpointer(run), new_state()
+    last = train_until_unsaved(ckpt, state)
+    end(state)
+    if closes:
+        ckpt.close()
+    del ckpt
+    gc.collect()
+    warnings = [one.message for one in caplog.records if one.levelno >= logging.WARNING]
+    assert len(warnings) == (not is_resumable), warnings
+    assert tierkeep.latest_step(run) == last
+
+    state, plain = new_state(), new_state()
+    with tierkeep.Checkpointer(run) as ckpt:
+        resumed = ckpt.restore(state).step
+    assert (resumed == last) is is_resumable
+    for step in range(1, last + 3):
+        train(plain, step)
+        if step > resumed:
+            train(state, step)
+    assert same(state["model"].state_dict(), plain["model"].state_dict())
+
+
+@pytest.mark.parametrize("call", ["pin", "wait_all", "restore", "another restore"])
+def test_call_that_needs_the_newest_step_finds_it(run, call):
+    with tierkeep.Checkpointer(run) as ckpt:
+        last = train_until_unsaved(ckpt, new_state())
+        if call == "pin":
+            ckpt.pin(last)
+        elif call == "wait_all":
+            ckpt.wait_all()
+        elif call == "restore":
+            assert ckpt.restore(new_state(), read_only=True).step == last
+        else:
+            with tierkeep.Checkpointer(run) as other:
+                assert other.restore(new_state()).step == last
+        assert tierkeep.latest_step(run) == last
+
+
+def test_step_with_a_tag_is_saved(run):
+    with tierkeep.Checkpointer(run) as ckpt:
+        last = train_until_unsaved(ckpt, state := new_state())
+        assert ckpt.step(last + 1, state, tags=["epoch"]).step == last + 1
+
+
+@pytest.mark.parametrize(
+    ("options", "every"),
+    [
+        ({}, "auto"),
+        ({"keep_every": 100, "keep_best": 1}, "auto"),
+        ({"keep_every": 1}, 1),
+        ({"disk_every": 10}, 1),
+        ({"every_minutes": 5}, 1),
+        ({"every": 7, "object_every": 70}, 7),
+    ],
+)
+def test_settings_that_count_steps_keep_a_fixed_schedule(options, every):
+    assert chosen_every(options) == every
+
+
+RANK = """
+import sys, torch, torch.distributed as dist, tierkeep
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(300, 300))
+state = {"model": model, "optim": torch.optim.SGD(model.parameters(), lr=0.1)}
+best = {"keep_best": 1, "metric": "loss", "mode": "min"} if sys.argv[2] == "best" else {}
+ckpt = tierkeep.Checkpointer(sys.argv[1], **best)
+ckpt.restore(state)
+for step in range(1, 42):
+    model(torch.ones(300)).sum().backward()
+    state["optim"].step()
+    state["optim"].zero_grad()
+    ckpt.step(step, state, metrics={"loss": abs(step - 23)} if best else None)
+if sys.argv[2] == "rank 0 saves" and dist.get_rank() == 0:
+    ckpt.save(41, state)
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["plain", "best", "rank 0 saves"])
+def test_two_ranks_that_never_close_store_their_last_and_best_steps(run, case):
+    assert [ended(rank) for rank in start(2, RANK, run, case)] == [(0, "", "")] * 2
+    steps = [info.step for info in tierkeep.Checkpointer(run).steps()]
+    assert steps[-1] == 41
+    assert 23 in steps or case != "best"
