@@ -30,13 +30,10 @@ pub(crate) struct Pins {
     pub(crate) stager: Py<PyAny>,
     /// A device of this process by its name in PyTorch, as in `cuda:0`.
     pub(crate) device: String,
-    /// Only announces the slot to the stager. A restore pins each piece when it gets there.
-    pub(crate) is_lazy: bool,
 }
 
 impl Pin for Pins {
     fn pin(&self, start: usize, len: usize) -> bool {
-        let len = if self.is_lazy { 0 } else { len };
         let pinned = Python::try_attach(|py| {
             let stager = self.stager.bind(py);
             let pin = || stager.call_method1("pin", (&self.device, start, len))?.extract();

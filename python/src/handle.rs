@@ -46,7 +46,6 @@ use crate::{
     guard::Owned,
     log,
     reader::Reader,
-    resumed_slot::ResumedSlot,
     sample::sample_to_host,
     save::{Save, check_pid},
     settings::{configured, in_force},
@@ -160,7 +159,7 @@ impl Handle {
         {
             let device = first.tensor.bind(py).getattr(intern!(py, "device"))?.str()?.to_string();
             let stager = self.stager.clone_ref(py);
-            self.core.pin_with(Arc::new(Pins { stager, device, is_lazy: false }));
+            self.core.pin_with(Arc::new(Pins { stager, device }));
             let _ = self.pins.set(());
         }
         Ok(walked)
@@ -257,23 +256,6 @@ impl Handle {
         let core = self.core();
         let found = wait::apart(py, move || core.begin(&target.with(Fallback::of(accept_older)?)))?;
         Ok(found.map(Found::new))
-    }
-
-    /// The slot of `found`, for `device` to read. `None` unless it is a slot of this rank that can be mapped.
-    fn resumed_slot(
-        &self,
-        py: Python<'_>,
-        found: &Found,
-        device: String,
-    ) -> PyResult<Option<ResumedSlot>> {
-        self.check_pid(py)?;
-        let core = self.core();
-        let shard = found.core.clone();
-        let pins = Arc::new(Pins { stager: self.stager.clone_ref(py), device, is_lazy: true });
-        // If the shard cannot be read at all, the read through buffers reports why.
-        let slot =
-            wait::apart(py, move || Ok(core.resumed_slot(shard, &(pins as _)).ok().flatten()))?;
-        slot.map(|slot| ResumedSlot::new(py, slot, found.core.manifest())).transpose()
     }
 
     /// Walks a state as a save does, without reading the tensors' bytes. Raises the error that the save

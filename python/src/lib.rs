@@ -25,7 +25,6 @@ mod settings;
 mod handle;
 mod found;
 mod reader;
-mod resumed_slot;
 mod gathered;
 mod compare;
 mod places;
@@ -68,7 +67,6 @@ mod _tierkeep {
             replace_exit_code, report_sigterm,
         },
         reader::Reader,
-        resumed_slot::ResumedSlot,
         save::{Progress, Save},
         settings::{reader_for, settings_for},
         tree::{describe, encode_tree, join_path, path_matches, split_path},

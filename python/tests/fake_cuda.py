@@ -1,13 +1,16 @@
 """Simulated CUDA devices for machines without a GPU.
 
-Device memory is CPU memory that the simulation tracks and counts. Elementwise kernels, `cat`, `mm`
+Device memory is CPU memory that the simulation tracks and counts. Elementwise kernels, a few others
 and non-blocking copies from or to pinned memory are only queued, and run when something waits for
 them. So a missing wait always gives wrong bytes. Other kernels first run their stream's queue.
 
 torch initialises the devices lazily, with its own code. The backend "nccl" is gloo with NCCL's
 rules: a rank may only use its own device, and objects travel through the current one.
 
-Not simulated: the caching allocator, graphs, kernels in other threads, the driver's speed.
+Registered memory is really pinned if the kernel allows it, and pinning takes time. As with torch's
+allocator, a download reads other bytes if its source was freed without `record_stream`.
+
+Not simulated: graphs, kernels in other threads, the speed of copies.
 
 A copy of this file named `sitecustomize.py` on `PYTHONPATH` gives every process the devices.
 `FAKE_CUDA_DEVICES` then sets their number, and `FAKE_CUDA_FAULT` one of `FAULTS` or `CONDITIONS`.
@@ -17,8 +20,11 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import ctypes
 import functools
+import mmap
 import os
+import struct
 import threading
 import time
 import types
@@ -31,6 +37,7 @@ from unittest import mock
 import torch
 import torch._dynamo  # Its import needs the real classes.
 import torch.distributed as dist
+from torch._subclasses import FakeTensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map_only
@@ -44,9 +51,12 @@ FAULTS = ("lost download", "flipped bit", "short upload", "early event", "ignore
 CONDITIONS = ("full", "busy", "no pinning")
 
 _BASE: Any = torch._C.TensorBase
-_QUEUED_KERNELS = {"cat", "clone", "fill_", "mm", "zero_"}
+_QUEUED_KERNELS = {"cat", "clone", "fill_", "mm", "sum", "zero_"}
 # A launch blocks if so many are queued.
 _QUEUE_MAX = 1024
+#: Each byte of device memory that the allocator has given to somebody else.
+FREED = 0xDB
+_LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 def _storage(tensor: Any) -> Any:
@@ -58,6 +68,48 @@ def _storage(tensor: Any) -> Any:
 def _unsimulated() -> Iterator[None]:
     with torch._C.DisableTorchFunction(), _disable_current_modes(), torch._C._DisableAutocast():
         yield
+
+
+def _syscall(*words: int) -> int:
+    if (result := _LIBC.syscall(*map(ctypes.c_long, words))) < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
+
+
+class PinnedPages:
+    """A registered buffer of io_uring. The kernel pins its pages as it does for NVIDIA's driver, so
+    a write goes to them even if they have left their file.
+    """
+
+    SETUP, ENTER, REGISTER = 425, 426, 427
+    READ_FIXED, ENTRIES_OFFSET = 4, 0x10000000
+
+    def __init__(self, address: int, size: int) -> None:
+        self.range = range(address, address + size)
+        params, buffer = (ctypes.c_uint32 * 30)(), (ctypes.c_size_t * 2)(address, size)
+        with contextlib.ExitStack() as stack:
+            self._fd = _syscall(self.SETUP, 1, ctypes.addressof(params))
+            stack.callback(os.close, self._fd)
+            _syscall(self.REGISTER, self._fd, 0, ctypes.addressof(buffer), 1)
+            stack.callback(_syscall, self.REGISTER, self._fd, 1, 0, 0)
+            self._ring = stack.enter_context(mmap.mmap(self._fd, mmap.PAGESIZE))
+            self._entry = stack.enter_context(mmap.mmap(self._fd, 64, offset=self.ENTRIES_OFFSET))
+            self.close = stack.pop_all().close
+        # Offsets into the ring, from `struct io_uring_params`.
+        self._sent, self._received, self._results = params[11], params[20], params[25]
+        self._count = 0
+
+    def write(self, address: int, source: int, size: int) -> None:
+        with open(os.memfd_create("device"), "wb", buffering=0) as device:
+            device.write((ctypes.c_char * size).from_address(source))
+            request = (self.READ_FIXED, device.fileno(), 0, address, size)
+            struct.pack_into("B3xiQQI", self._entry, 0, *request)
+            result = self._results + 16 * (self._count % 2) + 8
+            self._count += 1
+            struct.pack_into("I", self._ring, self._sent, self._count)
+            _syscall(self.ENTER, self._fd, 1, 1, 1, 0, 0)
+        assert struct.unpack_from("i", self._ring, result) == (size,)
+        struct.pack_into("I", self._ring, self._received, self._count)
 
 
 class FakeCuda:
@@ -82,6 +134,15 @@ class FakeCuda:
         self.registered: dict[int, int] = {}
         #: For ranges whose file was truncated: how many of their bytes are still in the file.
         self.intact: dict[int, int] = {}
+        #: Those of the ranges that the kernel has agreed to pin.
+        self.pages: dict[int, PinnedPages] = {}
+        #: As measured on an H200.
+        self.pin_seconds_per_gb = 0.1
+        self._driver_lock = threading.Lock()
+        #: The streams that the allocator waits for before it reuses a storage, by its id.
+        self._users: dict[int, set[Stream]] = {}
+        #: The last queued download of each storage on any other stream.
+        self._reads: Any = weakref.WeakValueDictionary()
         self.register_calls = 0
         self.refuses_to_pin = fault == "no pinning"
         self.lock = threading.RLock()
@@ -129,9 +190,37 @@ class FakeCuda:
                 if self.has("full", index):
                     raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 MiB")
                 self._devices[id(storage)] = index
+                self._users[id(storage)] = {self.current_stream(index)}
             sizes[id(storage)] = storage.nbytes()
             weakref.finalize(storage, sizes.pop, id(storage))
             self.peak[kind] = max(self.peak[kind], self.used(kind))
+
+    def record_stream(self, tensor: Any, stream: Stream) -> None:
+        self._users[id(_storage(tensor))].add(stream)
+        if read := self._reads.get((id(_storage(tensor)), stream)):
+            read.kept = tensor.data
+
+    def reader(self, tensor: Any, stream: Stream) -> Callable[[], Any]:
+        """Returns what `stream` will find later in the memory of `tensor`."""
+        if stream in self._users[id(_storage(tensor))]:
+            return tensor.data.detach
+        storage, dtype = weakref.ref(_storage(tensor)), tensor.dtype
+        layout, size = (tensor.storage_offset(), tensor.shape, tensor.stride()), storage().nbytes()
+
+        def read() -> Any:
+            if (memory := storage()) is None:
+                memory = torch.full((size,), FREED, dtype=torch.uint8).untyped_storage()
+            return torch.empty(0, dtype=dtype).set_(memory, *layout)
+
+        self._reads[id(storage()), stream] = read
+        return read
+
+    def download(self, target: Any, source: Any) -> None:
+        for pages in list(self.pages.values()):
+            if target.data_ptr() in pages.range and target.is_contiguous():
+                dense = torch.empty_like(target).copy_(source)
+                return pages.write(target.data_ptr(), dense.data_ptr(), dense.nbytes)
+        return target.copy_(source)
 
     def used(self, kind: str = "device") -> int:
         return sum(self._memory[kind].values())
@@ -183,12 +272,17 @@ class FakeCuda:
         ranges = list(self.registered.items())
         if any(address < start + length and start < address + size for start, length in ranges):
             return 712
+        with self._driver_lock, contextlib.suppress(OSError):
+            time.sleep(self.pin_seconds_per_gb * size / 1e9)
+            self.pages[address] = PinnedPages(address, size)
         self.registered[address] = size
         return 0
 
     def cudaHostUnregister(self, address: int) -> int:
         self.use()
         self.intact.pop(address, None)
+        if pages := self.pages.pop(address, None):
+            pages.close()
         return 0 if self.registered.pop(address, 0) else 713
 
     def cudaGetErrorString(self, error: int) -> str:
@@ -250,6 +344,9 @@ class Generator:
 
 
 class Stream:
+    #: FSDP passes these to an operator. It does nothing for CUDA.
+    stream_id, device_index, device_type = 0, -1, 0
+
     def __init__(self, cuda: FakeCuda, index: int) -> None:
         self.cuda, self.index = cuda, index
         self.queue: deque[Callable[[], Any]] = deque()
@@ -271,9 +368,12 @@ class Stream:
             self.launch(event.stream.synchronize, event)
 
     def wait_stream(self, other: Stream) -> None:
+        self.wait_event(other.record_event())
+
+    def record_event(self) -> Event:
         event = Event()
-        event.record(other)
-        self.wait_event(event)
+        event.record(self)
+        return event
 
     def is_capturing(self) -> bool:
         return False
@@ -323,6 +423,8 @@ class _Operators(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         cuda, kwargs = self.cuda, kwargs or {}
+        if FakeTensor in types:  # DTensor finds the shapes of its results with these.
+            return func(*args, **kwargs)
         if any(kind.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__ for kind in types):
             return NotImplemented  # The subclass comes back with its inner tensors.
         if func is torch.ops.aten.copy_.default:
@@ -389,7 +491,8 @@ class _Operators(TorchDispatchMode):
         if len(on_host) == 1:
             cuda.copied["to device" if cuda.holds(target) else "to host"] += source.nbytes
         if len(on_host) == 1 and cuda.is_pinned(on_host[0]) and non_blocking:
-            streams[0].launch(self._transfer, streams[0].index, target.data, source.data)
+            read = cuda.reader(source, streams[0]) if cuda.holds(source) else source.data.detach
+            streams[0].launch(self._transfer, streams[0].index, target.data, read)
         elif not on_host and len(streams) == 1:
             streams[0].launch(_BASE.copy_, target.data, source.data)
         else:
@@ -398,12 +501,14 @@ class _Operators(TorchDispatchMode):
             target.copy_(source)
         return target
 
-    def _transfer(self, index: int, target: Any, source: Any) -> None:
-        cuda, is_upload = self.cuda, self.cuda.holds(target)
+    def _transfer(self, index: int, target: Any, read: Callable[[], Any]) -> None:
+        cuda, is_upload, source = self.cuda, self.cuda.holds(target), read()
         if is_upload and cuda.has("short upload", index) and target.ndim:
             target, source = target[: len(target) // 2], source[: len(target) // 2]
-        if is_upload or not cuda.has("lost download", index):
+        if is_upload:
             target.copy_(source)
+        elif not cuda.has("lost download", index):
+            cuda.download(target, source)
         if not is_upload and cuda.has("flipped bit", index):
             target.view(-1).view(torch.uint8)[1001:1002].bitwise_xor_(1)
 
@@ -478,6 +583,12 @@ def _replacements(cuda: FakeCuda) -> Iterator[tuple[Any, dict[str, Any]]]:
         if backend == "nccl":
             cuda.nccl_device = device_id.index if device_id else dist.get_rank() % cuda.count
 
+    def resize(storage: Any, size: int) -> Any:
+        """Memory that is freed still serves the kernels that the current stream has queued."""
+        if id(storage) in cuda._memory["device"]:
+            cuda.current_stream(cuda._devices[id(storage)]).synchronize()
+        return torch._C.StorageBase.resize_(storage, size)
+
     def object_device(group: Any = None) -> str:
         return "cpu" if cuda.nccl_device is None else "cuda"
 
@@ -485,7 +596,7 @@ def _replacements(cuda: FakeCuda) -> Iterator[tuple[Any, dict[str, Any]]]:
         "is_cuda": property(lambda t: t.device.type == "cuda"),
         "is_cpu": property(lambda t: t.device.type == "cpu"),
         "device": property(cuda.device_of),
-        "record_stream": lambda tensor, stream: None,
+        "record_stream": lambda tensor, stream: cuda.record_stream(tensor, stream),
         "__reduce_ex__": lambda t, protocol: reduce(t.cpu() if cuda.holds(t) else t, protocol),
     }
     of_library = {
@@ -505,7 +616,7 @@ def _replacements(cuda: FakeCuda) -> Iterator[tuple[Any, dict[str, Any]]]:
             name="simulated", major=0, minor=0
         ),
         "mem_get_info": lambda device=None: (16 << 20, 16 << 20),
-        "Stream": lambda device=None: Stream(cuda, cuda.use(device)),
+        "Stream": lambda device=None, priority=0: Stream(cuda, cuda.use(device)),
         "Event": Event,
         "stream": Stream.selected,
         "current_stream": cuda.current_stream,
@@ -515,6 +626,7 @@ def _replacements(cuda: FakeCuda) -> Iterator[tuple[Any, dict[str, Any]]]:
         "synchronize": cuda.synchronize,
     }
     yield torch.Tensor, of_tensors
+    yield torch.UntypedStorage, {"resize_": resize}
     yield torch._C, of_library
     yield torch.cuda, of_module
     yield torch.cuda.random, {"device_count": lambda: cuda.count}
@@ -531,8 +643,15 @@ def simulated(count: int = 1, fault: str | None = None) -> Iterator[FakeCuda]:
     # A Checkpointer may be collected later, and must not call the real driver.
     stagers: list[Any] = []
     of_session = {"Stager": lambda: stagers.append(Stager()) or stagers[-1]}
+    run_backward = torch.autograd._engine_run_backward
+
+    def backward(*args: Any, **kwargs: Any) -> Any:
+        with _Placement(operators):  # torch has left this mode, but FSDP's hooks name devices.
+            return run_backward(*args, **kwargs)
+
+    others = [(_session, of_session), (torch.autograd, {"_engine_run_backward": backward})]
     with contextlib.ExitStack() as stack:
-        for owner, members in [*_replacements(cuda), (_session, of_session)]:
+        for owner, members in [*_replacements(cuda), *others]:
             stack.enter_context(mock.patch.multiple(owner, create=True, **members))
         with operators, _Placement(operators):
             try:

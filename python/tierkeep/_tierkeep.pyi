@@ -19,7 +19,6 @@ __all__ = [
     "KeyPair",
     "Progress",
     "Reader",
-    "ResumedSlot",
     "Save",
     "__version__",
     "_force_kernel",
@@ -200,19 +199,6 @@ class Save:
         """Returns the progress of this save at this moment, without waiting."""
 
 @final
-class ResumedSlot:
-    """The slot with the shard that this rank resumes from. It stays mapped while this lives."""
-
-    @property
-    def address(self) -> int: ...
-    @property
-    def nbytes(self) -> int: ...
-    @property
-    def ranges(self) -> dict[Key, tuple[int, int]]: ...
-    def damaged(self, start: int, end: int) -> list[tuple[int, int]]:
-        """Checks the chunks that have bytes in this range. Returns the ranges of damaged ones."""
-
-@final
 class Found:
     """One rank's shard of one checkpoint."""
 
@@ -375,7 +361,6 @@ class Handle:
     ) -> Found | None:
         """Decides where this attempt begins and records it; the shard to restore."""
 
-    def resumed_slot(self, found: Found, device: str) -> ResumedSlot | None: ...
     def examine(self, state: Any) -> int:
         """Walks `state` as a save does: an error where a save would refuse it. How many bytes this
         rank has of it.

@@ -26,7 +26,7 @@ mod tier;
 mod token;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     path::PathBuf,
     sync::{
         Arc, Condvar, Mutex, OnceLock,
@@ -99,6 +99,8 @@ struct Unpublished {
 #[derive(Default)]
 struct State {
     slots: HashMap<u64, Arc<SlotMap>>,
+    /// Slots that the agent has removed while they were being mapped.
+    gone: HashSet<u64>,
     /// Slots that the agent leases to this process, and their steps.
     filling: HashMap<u64, u64>,
     unpublished: HashMap<u64, Unpublished>,
@@ -140,8 +142,6 @@ struct Shared {
     slots_changed: Condvar,
     pin: OnceLock<Arc<dyn Pin>>,
     mapping: AtomicBool,
-    /// A slot that a restore has mapped, with its id, until the agent passes it.
-    resumed: Mutex<Option<(u64, Arc<SlotMap>)>>,
 }
 
 /// How many of the newest saves are kept up to date.
@@ -307,7 +307,6 @@ impl AgentSession {
             slots_changed: Condvar::new(),
             pin: OnceLock::new(),
             mapping: AtomicBool::new(false),
-            resumed: Mutex::default(),
         });
         let tier = |kind, address: &str| -> Arc<dyn Tier> {
             Arc::new(AgentTier::new(connection.clone(), kind, address.into()))
@@ -470,12 +469,6 @@ impl Session for AgentSession {
         slots::fetch(&self.shared, &self.connection)
     }
 
-    fn map_resumed(&self, shard: &ShardReader) -> Result<Option<Arc<SlotMap>>> {
-        let source = shard.open_first()?;
-        let file = source.file().filter(|file| crate::util::mount::is_in_memory(file));
-        file.map(|file| self.shared.map_resumed(file)).transpose()
-    }
-
     fn pin_with(&self, pin: Arc<dyn Pin>) {
         let _ = self.shared.pin.set(pin);
     }
@@ -532,7 +525,7 @@ impl Session for AgentSession {
         }
         self.connection.close();
         let mut state = locked(&self.shared.state);
-        let slots = (std::mem::take(&mut state.slots), self.shared.take_resumed());
+        let slots = std::mem::take(&mut state.slots);
         for save in state.saves.values() {
             let why = "the Checkpointer was closed before the save finished".into();
             let step = crate::ids::Step(save.step());

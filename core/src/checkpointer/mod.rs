@@ -20,7 +20,6 @@ mod refusal;
 pub mod device;
 pub mod folder;
 pub mod idle;
-pub mod resumed_slot;
 mod save;
 pub mod snapshot;
 mod stop;

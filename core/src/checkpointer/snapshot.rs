@@ -3,14 +3,14 @@
 //! This module turns a [`State`] into a filled slot and a manifest. It does not own which slot that is
 //! (`tier::memory::slots`), nor what happens to the slot afterwards (`persist`).
 
-mod samples;
+mod proof;
 
 use std::{
     ops::Range,
     sync::{Arc, LazyLock},
 };
 
-use self::samples::Samples;
+use self::proof::Proof;
 use super::device::{CopiesInFlight, Placement};
 use crate::{
     error::{Error, Result},
@@ -53,8 +53,7 @@ pub(crate) struct Snapshot {
     on_device: Vec<Placement>,
     /// How many bytes of host memory are copied late.
     late_bytes: usize,
-    /// Samples of the host tensors that are copied late.
-    samples: Samples,
+    proof: Proof,
     /// The replicated tensors that other ranks store. This rank only reads them for their checksums.
     witness: Witness,
     /// The checksums of these tensors so far.
@@ -91,7 +90,7 @@ impl Snapshot {
         let mut pieces = Vec::with_capacity(layout.order.len() + 1);
         let mut on_device = Vec::new();
         let mut late_bytes = 0;
-        let mut samples = Samples::default();
+        let mut proof = Proof::default();
         pieces.push(Piece {
             offset: 0,
             len: layout.header.len(),
@@ -126,7 +125,7 @@ impl Snapshot {
                 _ => layout.tags[*index],
             };
             let piece = Piece { offset, len, memory, now: !tensor.late, tag };
-            samples.add(*index, &piece);
+            proof.add(*index, &piece);
             pieces.push(piece);
         }
         let mut floats = layout.floats.clone();
@@ -168,7 +167,7 @@ impl Snapshot {
             threads,
             on_device,
             late_bytes,
-            samples,
+            proof,
             witness,
             seen,
             unseen,
@@ -269,7 +268,7 @@ impl Snapshot {
         self.seen.extend(unsafe { self.witness.compute(true, threads) });
         // SAFETY: the caller's promise; the slot has room for the plan.
         unsafe {
-            self.samples.take();
+            self.proof.take(self.threads());
             capture_now(&self.plan, slot.as_mut_ptr(), threads);
         }
     }
@@ -298,13 +297,13 @@ impl Snapshot {
         let sums = self.in_stages(flight, threads, capture)?;
         let on_device = self.on_device.iter().find(|place| Some(place.offset) == flight.changed);
         // SAFETY: the caller's promise; the slot is filled.
-        let on_host = unsafe { self.samples.changed(slot.as_mut_ptr()) };
+        let on_host = unsafe { self.proof.changed(slot.as_mut_ptr(), threads) }?;
         if let Some(tensor) = on_host.or(on_device.map(|place| place.tensor)) {
             return Err(Error::invalid(format!(
-                "{} changed while a thread copied it, or its device copied it wrongly. If you \
-                 modify the state during a save with capture=\"overlap\", call `fence()` of the \
-                 Checkpointer first (only optimizers given to `guard()` wait automatically), or \
-                 leave capture=\"overlap\" out. If you do not, run `tierkeep doctor --devices`",
+                "{} changed while a thread copied it, or its device copied it wrongly, so this step is not \
+                 saved. Later saves do not overlap with training. To keep capture=\"overlap\", call \
+                 `fence()` of the Checkpointer before you modify the state outside the optimizer. If you \
+                 do not modify it, run `tierkeep doctor --devices`",
                 self.layout.name_of(tensor)
             )));
         }

@@ -72,10 +72,6 @@ pub(crate) trait Session: Send + Sync {
     }
     /// From now on registers the slots with a device, so that the device can write to them directly.
     fn pin_with(&self, pin: Arc<dyn Pin>);
-    /// The map of this rank's slot with `shard`, which `begin` has returned. Saves will use the same map.
-    fn map_resumed(&self, shard: &ShardReader) -> Result<Option<Arc<SlotMap>>> {
-        Ok(shard.slot.clone())
-    }
     /// The tiers to read from, nearest first.
     fn tiers(&self) -> Vec<Arc<dyn Tier>>;
     /// See `Checkpointer::agent_files`.

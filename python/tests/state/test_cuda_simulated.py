@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import mmap
 import os
 import threading
 import time
@@ -15,14 +16,14 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
-from fake_cuda import FakeCuda, Stream, simulated
-from polling import until_idle
+from fake_cuda import FREED, FakeCuda, Stream, simulated
+from polling import until, until_idle
 from same import fingerprint
 
 import tierkeep
 import tierkeep.torch
 from tierkeep._job.parts import parts_of
-from tierkeep._restore import _direct, _upload
+from tierkeep._restore import _upload
 from tierkeep._restore._builder import collector_paused
 from tierkeep._state import _copy_check
 from tierkeep._state.device import _cuda, _pinning
@@ -118,7 +119,7 @@ def test_cuda_simulation_detects_missing_synchronization(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("then_steps", [False, True])
-@pytest.mark.parametrize("how", ["one element", "data", "strided data"])
+@pytest.mark.parametrize("how", ["one element", "one element of data", "strided data"])
 def test_modifying_a_gpu_tensor_during_its_background_copy_fails_the_save(
     run: Path, cuda: FakeCuda, how: str, then_steps: bool
 ) -> None:
@@ -127,7 +128,7 @@ def test_modifying_a_gpu_tensor_during_its_background_copy_fails_the_save(
     with overlapping(run, weight) as (ckpt, optimizer):
         with cuda.busy(), torch.no_grad():
             save = ckpt.save(1, state)
-            (weight[0, 1] if how == "one element" else weight.data[50:]).fill_(-7)
+            (weight if how == "one element" else weight.data)[77, 123].fill_(-7)
             if then_steps:
                 optimizer.step()
         with pytest.raises(tierkeep.InvalidError, match="w changed while"):
@@ -334,7 +335,70 @@ def test_memory_for_optimizer_moments_is_pinned_before_the_first_save(
         assert sum(cuda.registered.values()) >= 2 * 3 * model.weight.nbytes
 
 
-# -- restores straight from the slot ---------------------------------------------------------
+def test_slot_that_the_agent_replaces_during_its_pinning_is_unpinned(run, cuda, agent, monkeypatch):
+    register, has_begun, may_end = cuda.cudaHostRegister, threading.Event(), threading.Event()
+
+    addresses = []
+
+    def slow(address, *arguments):
+        addresses.append(address)
+        has_begun.set()
+        assert may_end.wait(60)
+        return register(address, *arguments)
+
+    def is_replaced():
+        maps = Path("/proc/self/maps").read_text().splitlines()
+        return any(it.startswith(f"{addresses[0]:x}-") and "(deleted)" in it for it in maps)
+
+    monkeypatch.setattr(cuda, "cudaHostRegister", slow)
+    model = torch.nn.Linear(2048, 1024, bias=False, device="cuda")
+    model.weight.grad = torch.ones_like(model.weight)
+    optimizer = torch.optim.AdamW(model.parameters())
+    with tierkeep.Checkpointer(run, every=2) as ckpt:
+        loop = ckpt.loop({"model": model, "optimizer": optimizer}, 6)
+        assert has_begun.wait(60)
+        for step in loop:
+            optimizer.step()  # The first one triples the state.
+            if step == 2:
+                until(is_replaced, "the agent has replaced the slot")
+                may_end.set()
+        ckpt.wait_all()
+        assert min(cuda.registered.values()) >= 3 * model.weight.nbytes
+
+
+# -- the simulation itself -------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_simulated_allocator_reuses_memory_that_another_stream_still_reads(cuda, is_recorded):
+    source, side = torch.ones(64, dtype=torch.uint8, device="cuda"), torch.cuda.Stream()
+    target = torch.zeros(64, dtype=torch.uint8, device="cpu", pin_memory=True)
+    with torch.cuda.stream(side):
+        target.copy_(source, non_blocking=True)
+    if is_recorded:
+        source.record_stream(side)
+    del source
+    side.synchronize()
+    assert set(target.tolist()) == {1 if is_recorded else FREED}
+
+
+def test_simulated_device_writes_to_pinned_pages_that_have_left_their_file(cuda):
+    page = mmap.PAGESIZE
+    with open(os.memfd_create("slot"), "r+b") as file:
+        file.truncate(2 * page)
+        slot = torch.frombuffer(mmap.mmap(file.fileno(), 2 * page), dtype=torch.uint8)
+        cuda.cudaHostRegister(slot.data_ptr(), 2 * page, 0)
+        if not cuda.pages:
+            pytest.skip("this kernel does not let io_uring pin pages")
+        file.truncate(page)
+        file.truncate(2 * page)
+        slot.copy_(torch.ones(2 * page, dtype=torch.uint8, device="cuda"), non_blocking=True)
+        torch.cuda.synchronize()
+        cuda.cudaHostUnregister(slot.data_ptr())
+        assert slot.tolist() == [1] * page + [0] * page
+
+
+# -- restores from RAM -----------------------------------------------------------------------
 
 
 def resume_from_ram(run: Path, state: Any, before: Any = lambda slot: None) -> tuple[bool, Any]:
@@ -353,35 +417,27 @@ def resume_from_ram(run: Path, state: Any, before: Any = lambda slot: None) -> t
     return is_same, found
 
 
-@pytest.mark.slow
-@pytest.mark.sample(2)
 @owners
-@pytest.mark.parametrize("platform", ["nvidia", "refused", "refused later", "rocm", "xpu"])
-def test_restart_reads_shared_memory_by_dma_or_falls_back(
-    run: Path, cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch, owner: None, platform: str
-) -> None:
-    monkeypatch.setattr(_pinning, "PIECE_BYTES", 128 * KIB)
-    monkeypatch.setattr(_direct, "_STAGE_BYTES", 64 * KIB)
+def test_restart_does_not_wait_until_its_slot_is_pinned(run, cuda, monkeypatch, owner):
     state = {"a": torch.randn(9), "b": torch.randn(300, 301), "c": torch.tensor(3).half()}
     with contextlib.suppress(InterruptedError), tierkeep.Checkpointer(run, disk_every=100) as ckpt:
         ckpt.step(1, state)
         raise InterruptedError  # A normal end would move the step to disk.
-    register, pieces = cuda.cudaHostRegister, {"refused": 0, "refused later": 1}.get(platform, 99)
-    monkeypatch.setattr(
-        cuda, "cudaHostRegister", lambda *args: len(cuda.registered) >= pieces or register(*args)
-    )
-    monkeypatch.setattr(torch.version, "hip", "7.0" if platform == "rocm" else None)
-    cuda.type = "xpu" if platform == "xpu" else "cuda"
+    register, has_restored, waits = cuda.cudaHostRegister, threading.Event(), []
+
+    def slow(*arguments):
+        waits.append(has_restored.wait(20))
+        return register(*arguments)
+
+    monkeypatch.setattr(cuda, "cudaHostRegister", slow)
     live = {name: torch.zeros_like(tensor).cuda() for name, tensor in state.items()}
     with tierkeep.Checkpointer(run) as ckpt:
         found = ckpt.restore(live)
-        assert found is not None
+        has_restored.set()
         assert (found.tier, fingerprint(live)) == ("ram", fingerprint(state))
-        assert (cuda.peak["pinned"] == 0) == (platform in ("nvidia", "xpu"))
         for step in (2, 3):
             ckpt.save(step, live).wait("disk")
-        # No piece of the two slots was pinned twice.
-        assert cuda.register_calls == {"nvidia": 6, "refused later": 1}.get(platform, 0)
+        assert waits == [True, True]
 
 
 @pytest.mark.slow
@@ -397,17 +453,7 @@ def test_damaged_chunk_in_ram_is_read_from_disk(run: Path, owner: None) -> None:
     assert ["chunk 1 of 2" in message for message in found.damaged] == [True]
 
 
-@pytest.mark.parametrize("waits", [True, False])
-@pytest.mark.usefixtures("unchecked")
-def test_a_restore_waits_for_its_dma(
-    run: Path, monkeypatch: pytest.MonkeyPatch, waits: bool
-) -> None:
-    if not waits:
-        monkeypatch.setattr(_direct, "_wait", lambda *_: None)
-    assert resume_from_ram(run, {"x": ramp(KIB)})[0] == waits
-
-
-def test_the_local_part_of_a_sharded_tensor_is_read_by_dma(run: Path, cuda: FakeCuda) -> None:
+def test_the_local_part_of_a_sharded_tensor_is_restored_on_the_gpu(run: Path) -> None:
     class Halves(torch.Tensor):
         rows: Any
 
@@ -426,7 +472,6 @@ def test_the_local_part_of_a_sharded_tensor_is_read_by_dma(run: Path, cuda: Fake
         ckpt.save(1, sharded(ramp(4, 8))).wait("disk")
         ckpt.restore(sharded(live := ramp(4, 8) * 0), step=1, rollback=True)
     assert torch.equal(live, ramp(4, 8))
-    assert cuda.peak["pinned"] == 0
 
 
 def test_tensor_wrapper_subclass_on_the_gpu_round_trips(run: Path) -> None:
@@ -445,6 +490,33 @@ def test_tensor_wrapper_subclass_on_the_gpu_round_trips(run: Path) -> None:
 
 
 # -- feeding the copies of an overlapped save ------------------------------------------------
+
+
+@pytest.mark.parametrize("clips", [False, True])
+@pytest.mark.usefixtures("unchecked")
+def test_loop_overlaps_without_a_guard_and_publishes_no_changed_tensor(run, cuda, clips):
+    model = torch.nn.Linear(256, 256, bias=False, device="cuda")
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    weights, is_copying = {}, []
+    with tierkeep.Checkpointer(run, capture="overlap", keep_last=9) as ckpt:
+        loop = iter(ckpt.loop({"model": model, "optimizer": optimizer}, 5))
+        for _ in range(5):
+            with cuda.busy():
+                step = next(loop)  # It saves the step before.
+                queued = [work.func.__name__ for one in cuda.streams for work in [*one.queue]]
+                is_copying.append("_transfer" in queued)
+                if clips:
+                    model.weight.data[77, 123] += 1
+                model.weight.grad = torch.ones_like(model.weight)
+                optimizer.step()
+            weights[step] = model.weight.detach().cpu()
+            with contextlib.suppress(tierkeep.InvalidError):
+                ckpt.wait_all()
+        assert next(loop, None) is None
+    assert is_copying == [False, True, *[not clips] * 3]
+    assert [info.step for info in tierkeep.steps(run)] == [*range(1 + clips, 6)]
+    for info in tierkeep.steps(run):
+        assert torch.equal(tierkeep.load(run, info.step)["model"]["weight"], weights[info.step])
 
 
 @pytest.mark.parametrize("then", ["nothing", "step", "new data"])

@@ -139,9 +139,9 @@ class Checkpointer:
             `disk` if `destination` is a directory.
         capture: When the state is copied to RAM. With `"now"`, the default, `save` returns after it
             has copied everything. With `"overlap"`, `save` returns earlier, and the parameters and
-            state of your optimizers are copied in the background while training continues. This
-            applies only to the optimizers that you have passed to the method `guard`, which makes
-            their next step wait for the copy.
+            state of your optimizers are copied in the background while training continues. Their
+            next step waits for the copy. `loop` and the integrations find the optimizers in the
+            state. In a loop of your own, pass them to the method `guard`.
         init_from: The weights that a new run starts from, at step 0. `restore` loads them if this
             run has no checkpoint yet, and resumes from the run once it has one. It raises an error
             if you name other weights than before. You can pass a model on the

@@ -210,6 +210,8 @@ class Job(Finder):
         if is_finished:
             self._session.status.finished(resumed)
             return
+        if self._restorer.policy.capture == "overlap":
+            self._saver.guarded.find(self._restorer.gradients.optimizers)
         self._schedule.listener.start()
         if takes_ctrl_c:
             self._schedule.listener.take_ctrl_c()

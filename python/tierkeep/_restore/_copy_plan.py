@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from tierkeep._base import _advice
@@ -88,9 +88,6 @@ class CopyPlan:
         self.from_empty: list[tuple[Any, Make]] = []
         #: Maps a `Key` to the live tensors on devices that get its bytes.
         self.on_device: dict[Key, list[Any]] = {}
-        #: Fills tensors on devices straight from the RAM tier, and returns those that are left.
-        self.send_directly: Callable[[list[_upload.Row]], list[_upload.Row]] = list
-        self._is_mostly_direct = False
         #: The JAX arrays on accelerators.
         self.arrays: list[_upload.Array] = []
         #: The live state, with the parts that are not restored. Without it, no array is deleted.
@@ -412,7 +409,7 @@ class CopyPlan:
         self._log_casts()
         if self.first and len(self.first) == len(self.targets) + len(self.on_device):
             tier = first_tier
-        return "ram" if self._is_mostly_direct else tier, list(dict.fromkeys([*damaged, *more]))
+        return tier, list(dict.fromkeys([*damaged, *more]))
 
     def _overwritten(self) -> list[Any]:
         """The live tensors that `fill` writes to."""
@@ -437,12 +434,8 @@ class CopyPlan:
             order = {name: index for index, name in enumerate(self._builder.table)}
             wanted.sort(key=lambda row: order.get(_name(row[0]), 0))
             rows = [(key, lives[0].dtype, lives) for key, lives in wanted]
-            left = self.send_directly(rows)
-            if len(left) < len(rows):
-                on_host = sum(target.nbytes for target in self.targets.values())
-                self._is_mostly_direct |= _bytes(rows) > 2 * _bytes(left) + on_host
             # Other sources may compute the complete tensor for each part of it.
-            yield from _upload.to_torch(left, may_split=isinstance(self._builder.found, Found))
+            yield from _upload.to_torch(rows, may_split=isinstance(self._builder.found, Found))
         if not first:
             yield from _upload.to_jax(self.arrays, self.state)
             yield from self._cast_turns()
@@ -483,10 +476,6 @@ class CopyPlan:
                 now,
                 ", ..." if len(self.cast) > 1 else "",
             )
-
-
-def _bytes(rows: list[_upload.Row]) -> int:
-    return sum(lives[0].nbytes for _, _, lives in rows)
 
 
 def _name(key: Key) -> str:

@@ -55,10 +55,13 @@ class Policy:
         self.max_failures: int = value("max_failures", arguments) or sys.maxsize
         self.stop_signals = _stop.numbers(arguments["stop_signals"])
         self.check_state = bool(value("check_state", arguments))
-        detects = arguments["replicated"] is None and switch("TIERKEEP_REPLICATED", default=True)
-        #: Whether tierkeep looks for tensors that are identical on several ranks. That waits for
-        #: the device, which an overlapped save must not do.
-        self.compares_ranks = detects and self.capture == "now"
+        #: Whether tierkeep looks for tensors that are identical on several ranks.
+        self.compares_ranks = arguments["replicated"] is None and switch(
+            "TIERKEEP_REPLICATED", default=True
+        )
+
+    def set_every(self, every: int) -> None:
+        self.every, self.auto, self.is_default = every, None, False
 
     def check_tiers(self, settings: Mapping[str, Any]) -> None:
         """Refuses settings that select by divisibility, which irregular steps would rarely meet."""

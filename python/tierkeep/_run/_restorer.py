@@ -19,7 +19,6 @@ import functools
 import logging
 import numbers
 import os
-import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
@@ -27,11 +26,10 @@ from tierkeep._base import _status
 from tierkeep._base._facts import Restored
 from tierkeep._base._notes import add_note
 from tierkeep._base.settings._checks import count
-from tierkeep._restore import _direct
+from tierkeep._restore._builder import collector_paused
 from tierkeep._restore._plan import RestoreOptions, planned
 from tierkeep._restore._request import Request
 from tierkeep._restore._trainable import Repeats
-from tierkeep._restore._upload import Row
 from tierkeep._run import _abort, _early, _rollback
 from tierkeep._run._kept import KeptSteps
 from tierkeep._run._left_step import AfterStop, stopped_at
@@ -62,8 +60,6 @@ class Part(NamedTuple):
     found: Found
     state: Any
     restore_options: RestoreOptions
-    #: See `CopyPlan.send_directly`.
-    send_directly: Callable[[list[Row]], list[Row]] = list
 
 
 class Tuned(NamedTuple):
@@ -75,6 +71,7 @@ class Tuned(NamedTuple):
     load: Callable[[], None] = lambda: None
 
 
+@collector_paused()
 def fill(
     parts: Sequence[Part],
     run: str,
@@ -89,9 +86,8 @@ def fill(
     found = parts[-1].found
     plans = [planned(part.found, part.state, part.restore_options) for part in parts]
     record = plans[-1][0].record
-    for part, (plan, _) in zip(parts, plans, strict=True):
+    for plan, _ in plans:
         plan.context.copies.state = [other.state for other in parts]
-        plan.context.copies.send_directly = part.send_directly
         plan.name = f"step {found.step} of {run}"
         plan.loads.group = [other.loads for other, _ in plans]
         if script is not None:
@@ -113,10 +109,6 @@ def fill(
         plan.report()
     damaged = tuple(message for _, messages in reads for message in messages)
     return Restored(found.step, found.attempt, reads[0][0], state, found.meta, damaged)
-
-
-def _send_directly(session: Session, found: Found, rows: list[Row]) -> list[Row]:
-    return _direct.send(session.handle, session.stager, found, rows)
 
 
 def _no_meta() -> dict[str, Any]:
@@ -291,10 +283,8 @@ class Restorer:
             tuned.load()
             return self.new_settings.restored(tuned.state, recorded, applies=request.apply_changes)
 
-        # A plan has reference cycles, which must not keep the rank locked.
-        send = functools.partial(_send_directly, weakref.proxy(session), found)
         # This rank's own part comes last, because it has the random number generators.
-        parts = [Part(found, state, options, list if request.read_only else send)]
+        parts = [Part(found, state, options)]
         if shared:
             parts.insert(0, Part(*shared, options._replace(strict=options.strict and "state")))
         with undo:

@@ -74,7 +74,8 @@ class Saver:
         if self._session.handle.is_newest_saved(number):
             save = self._save_again(number, beside, metadata, is_scheduled=is_scheduled)
         else:
-            guarded = self.guarded.live() if self._policy.capture == "overlap" else None
+            is_routine = is_scheduled and not any(metadata)
+            guarded = self.guarded.live() if self._may_overlap(is_routine=is_routine) else None
             save = self._copy(number, beside, metadata, may_skip, guarded)
 
         self._session.note_progress()
@@ -88,6 +89,15 @@ class Saver:
         if self.publisher is not None:
             self.publisher.look_at(state)
         return save
+
+    def _may_overlap(self, *, is_routine: bool) -> bool:
+        """A write during the copy fails that save with an `InvalidError`. The script will write
+        again. It is also likely to do so after an evaluation or its last step, unless it knows of
+        the copy and has called `guard`.
+        """
+        has_failed = isinstance(self.saves.last_error, InvalidError)
+        may_fail = is_routine or not self.guarded.is_automatic
+        return self._policy.capture == "overlap" and may_fail and not has_failed
 
     def _note_save(self, step: int) -> tuple[int, list[str]]:
         """`note_step` for a save. Also returns the tag of a step that may not have been trained."""
@@ -190,6 +200,16 @@ class Guarded:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._optimizers: list[weakref.ref[Any]] = []
+        #: Whether tierkeep has chosen them, and not the script or its integration.
+        self.is_automatic = False
+
+    def find(self, optimizers: Iterable[Any]) -> None:
+        """Guards those of the state, if nobody has named any."""
+        found = [one for one in optimizers if hasattr(one, "register_step_pre_hook")]
+        if found and (self.is_automatic or not self.live()):
+            for optimizer in found:
+                self.add(optimizer)
+            self.is_automatic = True
 
     def live(self) -> list[Any]:
         """The guarded optimizers that still exist."""
@@ -205,6 +225,7 @@ class Guarded:
             raise InvalidError(
                 f"guard() needs register_step_pre_hook, which {type(optimizer)} does not have"
             )
+        self.is_automatic = False
         if any(optimizer is one for one in self.live()):
             return
         weak = weakref.ref(self)

@@ -203,6 +203,11 @@ def _alias(data: Any) -> Any:
 
 
 def _start_transfer(data: Any) -> Any:
+    """A GPU copies to pinned memory several times as fast as to any other."""
+    [device] = data.sharding.device_set
+    if device.platform == "gpu" and _is_in_device_memory(data):
+        with contextlib.suppress(RuntimeError, ValueError):  # There is none, or too little.
+            return if_imported().device_put(data, data.sharding.with_memory_kind("pinned_host"))
     alias = _alias(data)
     alias.copy_to_host_async()
     return alias

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 from tierkeep._base._advice import WayIn
 from tierkeep._base._facts import Restored
-from tierkeep._base.settings import _ignored
 from tierkeep._job import best_model, decisions, edits, signals
 from tierkeep._job.decisions import Origin
 from tierkeep._job.experiment import Experiment
@@ -62,7 +61,6 @@ class Start:
         )
         _compat.check_trainer(_host.PACKAGE, trainer, writers_of(trainer))
         self.ckpt = best_model.open_run(of_run, *_best.ranking_of(trainer))
-        _ignored.warn("Lightning", self.ckpt.rank, of_run, _ignored.OVERLAP)
         self.job = Job(self.ckpt, way_in, framework=framework_of(trainer), stop=stop)
         limits = trainer.max_steps, trainer.max_epochs
         self.rules = StopRules(_host.EarlyStopping, limits, hook_owners(trainer))

@@ -7,7 +7,12 @@
 //! - The thread keeps trying until the handle is closed, another process has the rank, or the next
 //!   agent has another protocol.
 
-use std::{io, os::unix::net::UnixStream, sync::Arc, time::Duration};
+use std::{
+    io,
+    os::unix::net::UnixStream,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use tierkeep_proto::trainer::{self as wire, Opened, Reply, reply::Answer, request::Call};
 
@@ -243,7 +248,9 @@ fn learn(shared: &Shared, update: wire::Update) {
     state.busy_until.take_if(|_| update.busy);
     let mut gone = Vec::new();
     for slot in &update.gone {
-        if !state.filling.contains_key(slot) {
+        if !state.slots.contains_key(slot) && shared.mapping.load(Ordering::Acquire) {
+            state.gone.insert(*slot);
+        } else if !state.filling.contains_key(slot) {
             gone.extend(state.slots.remove(slot));
         }
     }

@@ -3,10 +3,7 @@
 
 use std::{
     fs::File,
-    os::{
-        fd::{AsRawFd, OwnedFd},
-        unix::fs::MetadataExt,
-    },
+    os::fd::OwnedFd,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -45,7 +42,7 @@ pub(super) fn fetch(shared: &Arc<Shared>, connection: &Arc<AgentConnection>) -> 
             let text = format!("could not reserve shared memory for saves: {}", e.chain());
             theirs.context.event_log.warn("prepare_failed", None, text);
         }
-        drop(theirs.take_resumed());
+        locked(&theirs.state).gone.clear();
         theirs.mapping.store(false, Ordering::Release);
         theirs.slots_changed.notify_all();
     };
@@ -62,7 +59,11 @@ fn fetch_all(shared: &Shared, connection: &AgentConnection) -> Result<()> {
             return Err(connection::unexpected_answer("Slots"));
         }
         for (slot, fd) in mapped.slots.into_iter().zip(fds) {
-            shared.map_slot(slot, fd)?;
+            let _map = shared.map_slot(slot, fd)?; // It is unpinned after the lock is released.
+            let mut state = locked(&shared.state);
+            if state.gone.remove(&slot) && !state.filling.contains_key(&slot) {
+                state.slots.remove(&slot);
+            }
         }
         if !mapped.more || shared.context.closed.load(Ordering::Acquire) {
             return Ok(());
@@ -71,30 +72,6 @@ fn fetch_all(shared: &Shared, connection: &AgentConnection) -> Result<()> {
 }
 
 impl Shared {
-    /// Maps a slot that is open for reading. [`Self::map_slot`] takes the map over, so it is pinned once.
-    pub(super) fn map_resumed(&self, file: &File) -> Result<Arc<SlotMap>> {
-        let meta = file
-            .metadata()
-            .with_context(|| "get the size of a checkpoint's shared memory file".into())?;
-        if let Some(map) = locked(&self.state).slots.get(&meta.ino()) {
-            return Ok(map.clone());
-        }
-        drop(self.take_resumed());
-        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        let file = File::options()
-            .read(true)
-            .write(true)
-            .open(path)
-            .with_context(|| "open a slot".into())?;
-        let map = Arc::new(SlotMap::new(Arc::new(file), meta.len())?);
-        *locked(&self.resumed) = Some((meta.ino(), map.clone()));
-        Ok(map)
-    }
-
-    pub(super) fn take_resumed(&self) -> Option<(u64, Arc<SlotMap>)> {
-        locked(&self.resumed).take()
-    }
-
     /// Maps a slot that the agent has passed, and keeps the map.
     pub(super) fn map_slot(&self, slot: u64, fd: OwnedFd) -> Result<Arc<SlotMap>> {
         let file = Arc::new(File::from(fd));
@@ -102,16 +79,7 @@ impl Shared {
             .metadata()
             .with_context(|| "get the size of a checkpoint's shared memory file".into())?
             .len();
-        // Without the mapping thread, the agent may never pass the resumed slot, nor report its removal.
-        let is_last = !self.mapping.load(Ordering::Acquire);
-        let resumed = locked(&self.resumed).take_if(|(id, _)| *id == slot || is_last);
-        let map = match resumed {
-            Some((id, map)) if id == slot && map.resize(len)? => map,
-            other => {
-                drop(other);
-                Arc::new(SlotMap::new(file, len)?)
-            }
-        };
+        let map = Arc::new(SlotMap::new(file, len)?);
         map.populate(&|| !self.context.closed.load(Ordering::Acquire))?;
         if let Some(pin) = self.pin.get() {
             map.pin(pin)?;

@@ -29,8 +29,7 @@ from tierkeep._state import _jax
 from tierkeep._state._copy_check import SaveCheck, WrongCopyError, wrong_copy
 from tierkeep._state.device import _numa, _pinning
 from tierkeep._state.device._pinning import PinnedSlot
-from tierkeep._state.device._samples import Samples
-from tierkeep._state.torch import _tensors
+from tierkeep._state.device._proof import Proof
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -103,17 +102,6 @@ class Stager:
         self._plans.pop(address, None)
         slot = self._slots.pop(address, None)
         return slot is None or slot.release()
-
-    def pinned(self, address: int) -> int:
-        """How many bytes at the start of a slot are pinned."""
-        self._note_truncations()
-        return self._slots[address].pinned if address in self._slots else 0
-
-    def pin_now(self, device: str, address: int, nbytes: int) -> bool:
-        """Pins the first `nbytes` bytes of a slot. Returns False if CUDA refuses."""
-        if address in self._slots:
-            self._extend(self._slots[address], device, nbytes, may_pause=False)
-        return self.pinned(address) >= nbytes
 
     def _note_truncations(self) -> None:
         while self.truncations:
@@ -198,15 +186,15 @@ class Stager:
         plan = self._plan(address, nbytes, rows)
         landing = Landing(rows, plan, self._streams, self._checks)
         landing.check = SaveCheck(rows, plan.memory) if is_checked else None
-        self._devices, self._has_overlapped = plan.devices, bool(plan.late)
+        self._devices, self._has_overlapped = plan.devices, bool(plan.proofs)
         with torch.no_grad():
             for stage in plan.blocking:
                 for view, source in zip(stage.views, stage.sources(rows), strict=True):
                     view.copy_(source)
                 stage.finish()
             try:
-                for samples in plan.samples:
-                    samples.take(rows)
+                for proof in plan.proofs:
+                    proof.take(rows)
                 for device, (early, late) in plan.stages.items():
                     self._start(device, early, late, landing)
                 if landing.check and self._may_overlap:
@@ -214,7 +202,7 @@ class Stager:
                 landing.feed(_QUEUED_STAGES)
             except BaseException as failure:
                 landing.fail(failure)
-        self._unordered = [one for one in (*self._unordered, landing) if one.versions]
+        self._unordered = [one for one in (*self._unordered, landing) if one.has_late_rows]
         return landing
 
     def _start(
@@ -249,8 +237,7 @@ class Stager:
             landing.feed(sys.maxsize)
         for device in self._busy:
             torch.cuda.current_stream(device).wait_event(_event(self._streams[device]))
-        while self._unordered:
-            self._unordered.pop().compare_versions()
+        self._unordered.clear()
 
     def settled(self) -> None:
         """Called when no copy is running any more."""
@@ -326,11 +313,10 @@ class _Plan:
             if device.type == "cuda" and slot.covers(nbytes):
                 stages = self.stages.setdefault(device.index, ([], []))[row[3]]
                 if row[3]:
-                    late.setdefault((device, row[0].dtype), []).append(index)
+                    late.setdefault(device, []).append(index)
             self._add(stages, index, row)
-        self.samples = [Samples(rows, indices) for indices in late.values()]
-        #: The rows that are copied after the caller's stream has continued.
-        self.late = [index for indices in late.values() for index in indices]
+        #: For the rows that are copied after the caller's stream has continued.
+        self.proofs = [Proof(rows, indices) for indices in late.values()]
 
     def _add(self, stages: list[_Stage], index: int, row: Row) -> None:
         tensor, offset, size, is_late = row
@@ -377,12 +363,12 @@ class Landing:
         #: Keeps the tensors alive, because memory that torch did not allocate has no other owner.
         self.rows = list(rows)
         self._plan, self._streams, self._checks = plan, streams, checks
-        #: torch's count of the writes to each late row, for as long as writes are forbidden.
-        self.versions = (
-            {index: _tensors.version(rows[index][0]) for index in plan.late} if plan else {}
-        )
-        self._changed: int | None = None
         self._lock = threading.RLock()
+
+    @property
+    def has_late_rows(self) -> bool:
+        """Whether late tensors may still be on their way."""
+        return bool(self.rows and self._plan and self._plan.proofs)
 
     def launch(self, device: int, stage: _Stage) -> None:
         """Queues the copies of a stage."""
@@ -458,18 +444,8 @@ class Landing:
                 failure, self._failure = self._failure, None
                 raise failure
             if not self._stages:
-                self.compare_versions()
                 self.rows = []
             return next((entry for entry in self._stages if entry[0].first < upto), None)
-
-    def compare_versions(self) -> None:
-        """Looks for writes so far. Call it when later writes can no longer reach the copy."""
-        with self._lock:
-            for index, version in self.versions.items():
-                if _tensors.version(self.rows[index][0]) != version:
-                    self._changed = self.rows[index][1]
-                    break
-            self.versions = {}
 
     def changed(self) -> int | None:
         """After all copies have ended: the offset of a tensor that was written to meanwhile.
@@ -478,9 +454,9 @@ class Landing:
             WrongCopyError: the slot differs from the device, and no write explains it.
         """
         check, self.check = self.check, None
-        if self._changed is not None or self._plan is None:
-            return self._changed
-        offsets = (samples.changed(self._plan.memory) for samples in self._plan.samples)
+        if self._plan is None:
+            return None
+        offsets = (proof.changed(self._plan.memory) for proof in self._plan.proofs)
         changed = next((offset for offset in offsets if offset is not None), None)
         for tensor, _, _, is_late in check.wrong_rows() if check else ():
             if changed is None or not is_late:
