@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import signal
@@ -148,6 +149,23 @@ def killed(run: Path, output: Path, at: int, seed: int = 0, **options: Any) -> N
         trainer.train(resume_from_checkpoint=callback.newest(trainer))
     assert callback.ckpt is not None
     callback.ckpt.close()
+
+
+def test_earlier_callback_that_begins_a_step_is_not_repeated_by_a_resume(run, tmp_path):
+    class Noise(TrainerCallback):
+        def on_step_begin(self, args, state, control, model, **more):
+            model.net[0].weight.data.add_(torch.randn(8, 6))
+
+    baseline = make(tmp_path / "whole", 0, Noise(), max_steps=4)
+    baseline.train()
+    for kills in ([Kill(3)], []):
+        callback = CheckpointCallback(run, every=1)
+        trainer = make(tmp_path / "out", 0, Noise(), callback, *kills, max_steps=4)
+        with pytest.raises(Killed) if kills else contextlib.nullcontext():
+            trainer.train(resume_from_checkpoint=callback.newest(trainer))
+        if kills:
+            callback.ckpt.close()
+    assert fingerprint(trainer.model) == fingerprint(baseline.model)
 
 
 SHUFFLES: dict[str, dict[str, Any]] = {

@@ -227,12 +227,6 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         """Notes the random numbers that decide the order of the rows, or puts them back."""
         self._running.begin_epoch()
 
-    def on_step_begin(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
-    ) -> None:
-        """Saves the step before if it is due."""
-        self._running.begin_step(state)
-
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
         """Waits for the copy of the state. The optimizer would wait in its step, but the gradient
         scaler may skip that step.

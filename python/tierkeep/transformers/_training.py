@@ -85,6 +85,7 @@ class Training:
         loaders = overrides.names([trainer] if args.load_best_model_at_end else [], LOAD_BEST)
         hooks = overrides.names(trainer.callback_handler.callbacks, "on_train_end")
         self._end_hooks = of_first_rank(ckpt, ", ".join(loaders + hooks))
+        start.wrap(trainer.callback_handler, "on_step_begin", self._before_step)
         start.wrap(trainer.callback_handler, "on_epoch_end", self._after_epoch_end)
         start.wrap(trainer, LOAD_BEST, functools.partial(self._load_best, bool(loaders)))
         keep_epoch_when_skipping(start.job.changes, transformers.trainer)
@@ -128,20 +129,24 @@ class Training:
         else:
             self._epoch_rng.note()
 
-    def begin_step(self, state: TrainerState) -> None:
-        """Saves the step before if it is due, because all work that belongs to it is done now."""
+    def _before_step(self, callbacks: Callable[..., Any], *args: Any, **more: Any) -> Any:
+        """Saves the step before if it is due. All work that belongs to it is done now, and no
+        callback has begun the next one.
+        """
+        state = args[1]
         step, evaluated = state.global_step, self._start.evaluations.due
         if self._resumes:
             self._put_numbers_back()
         elif step > self._begun_at and step in (self.scheduled, evaluated):
             self._rng.note()
             self._save(state, may_skip=step != evaluated)
+        return callbacks(*args, **more)
 
     def end_step(self, step: int) -> bool:
         """Returns whether a signal stops the training after this step."""
         action = self._start.job.after_step(step, before=step - 1)
         if action is not Action.CONTINUE:
-            self.scheduled = step  # `begin_step` saves.
+            self.scheduled = step  # `_before_step` saves.
         return action is Action.SAVE_AND_STOP
 
     def end_epoch(self, state: TrainerState, control: TrainerControl) -> None:
