@@ -5,7 +5,9 @@ from __future__ import annotations
 import copy
 import gc
 import logging
+import random
 
+import numpy as np
 import pytest
 import torch
 from processes import ended, start
@@ -61,6 +63,7 @@ ENDINGS = {
     "averaged weights": (swap_in_an_average, False),
     "other weights": (lambda state: state["model"].load_state_dict(FIRST), False),
     "a cast": (lambda state: state["model"].bfloat16(), False),
+    "freed moments": (lambda state: state["optim"].state.clear(), False),
     "half a step": (lambda state: backward(state, 0), False),
     "an update": (lambda state: train(state, 0), False),
 }
@@ -91,6 +94,19 @@ def test_longer_run_equals_a_plain_script_whatever_followed_the_loop(run, caplog
         if step > resumed:
             train(state, step)
     assert same(state["model"].state_dict(), plain["model"].state_dict())
+
+
+def test_last_step_has_its_own_random_numbers_after_an_evaluation(run):
+    def draw():
+        return random.random(), np.random.rand(), torch.rand(()).item()
+
+    with tierkeep.Checkpointer(run) as ckpt:
+        train_until_unsaved(ckpt, {**new_state(), "rng": tierkeep.Rng()})
+        first = draw()
+    second = draw()
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore({**new_state(), "rng": tierkeep.Rng()})
+    assert (draw(), draw()) == (first, second)
 
 
 @pytest.mark.parametrize("call", ["pin", "wait_all", "restore", "another restore"])

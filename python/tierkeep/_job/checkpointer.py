@@ -727,8 +727,8 @@ class Checkpointer:
         """Saves `state` if a save is due at this step. Call it after every training step.
 
         By default, tierkeep decides which steps are due. A step with `tags` always is. If the last
-        step was not due, `close` saves it, from the `state` that you have passed. If your script
-        has changed the weights by then, the run resumes from the checkpoint before it.
+        step was not due, `close` saves it, from the `state` that you have passed. So call `save`
+        before you change that state after the loop, as when you swap in averaged weights.
 
         If `every` is a number, a save is due if `step` is a multiple of it. It is also due if your
         step numbers have jumped over a multiple, as from 8 to 12 with `every=10`.

@@ -110,8 +110,9 @@ class Closer:
         """Saves the newest step that was not due, if the run can resume from it."""
         unsaved = self._schedule.unsaved
         if unsaved.is_pending() and unsaved.is_unchanged() and not self._has_unused_gradients():
-            last = unsaved.take()
-            self._saver.save(last.step, last.state, last.metrics, ())
+            with unsaved.random_numbers():
+                last = unsaved.take()
+                self._saver.save(last.step, last.state, last.metrics, ())
 
     def catch_up(self) -> None:
         """Before a call that needs the newest step, or replaces it. Of several ranks, only one may
@@ -136,7 +137,7 @@ class Closer:
         if not unsaved.is_pending():
             return None
         if not unsaved.is_unchanged():
-            why = "the script has changed the weights after step %d"
+            why = "the script has changed the weights or the optimizer after step %d"
             advice = "call save(step, state) before you change them"
         else:
             why = "training has ended at step %d with gradients that no optimizer has used"

@@ -6,6 +6,7 @@ Such a script does not say which step is its last, so a clean close saves the ne
 
 - The run resumes from that step only if the weights are still those of the step, and no gradients
   wait for an update. Otherwise it is saved like the step in which a loop was left (`_left_step`).
+- It has the global random numbers of that step, whatever an evaluation has drawn since.
 - No rank waits for another one, because a rank may have saved the step itself.
 """
 
@@ -13,11 +14,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 from tierkeep._base.settings._checks import numbers
 from tierkeep._run._left_step import Left
 from tierkeep._run._restorer import Restorer
+from tierkeep._state import _rng
 from tierkeep._state._witnesses import Look, Witnesses
 
 
@@ -27,7 +30,8 @@ class _Unsaved(NamedTuple):
     metrics: Mapping[str, float | None] | None
     watched: Any
     look: Look
-    updates: int
+    progress: list[int]
+    rng: dict[str, Any]
     thread: int
 
 
@@ -43,12 +47,19 @@ class LastStep:
         self, to_save: Callable[[], Any], metrics: Mapping[str, float | None] | None, watched: Any
     ) -> None:
         """`watched` is a state that has the weights of what `to_save` returns."""
-        restorer = self._restorer
         self._witnesses = self._witnesses or Witnesses(watched)
-        look, updates = self._witnesses.look(watched), restorer.gradients.updates()
+        step, look = self._restorer.newest_step, self._witnesses.look(watched)
+        rng, thread = _rng.imported_states(), threading.get_ident()
         self._unsaved = _Unsaved(
-            restorer.newest_step, to_save, metrics, watched, look, updates, threading.get_ident()
+            step, to_save, metrics, watched, look, self._progress(), rng, thread
         )
+
+    def _progress(self) -> list[int]:
+        """Changes if an optimizer steps, or loses its moments."""
+        gradients = self._restorer.gradients
+        states = (vars(one).get("state") for one in gradients.optimizers)
+        have_moments = (isinstance(one, dict) and any(one.values()) for one in states)
+        return [gradients.updates(), *have_moments]
 
     def forget(self) -> None:
         """After a save, or before a restore."""
@@ -68,8 +79,13 @@ class LastStep:
         unsaved, witnesses = self._unsaved, self._witnesses
         assert unsaved is not None
         assert witnesses is not None
-        has_trained = self._restorer.gradients.updates() != unsaved.updates
+        has_trained = self._progress() != unsaved.progress
         return not has_trained and unsaved.look.is_same(witnesses.look(unsaved.watched))
+
+    def random_numbers(self) -> AbstractContextManager[None]:
+        """For the save of the pending step."""
+        assert self._unsaved is not None
+        return _rng.as_they_were(self._unsaved.rng)
 
     def take(self) -> Left:
         """The pending step with the state as it is now."""
