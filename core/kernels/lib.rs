@@ -6,6 +6,8 @@
 
 pub mod floats;
 pub mod fused;
+pub mod transpose;
+pub mod words;
 
 /// Bytes that are copied, and then checksummed, at a time. Source, target and the data that the
 /// prefetcher reads ahead fit into 32 KiB, the smallest first-level cache in use.

@@ -25,6 +25,7 @@ mod settings;
 mod handle;
 mod found;
 mod reader;
+mod sums;
 mod gathered;
 mod compare;
 mod places;
@@ -69,9 +70,10 @@ mod _tierkeep {
         reader::Reader,
         save::{Progress, Save},
         settings::{reader_for, settings_for},
-        tree::{describe, encode_tree, join_path, path_matches, split_path},
+        sums::sums_of_words,
+        tree::{describe, encode_tree, join_path, list_leaves, path_matches, split_path},
         types::{ml_dtypes, numpy_dtypes, torch_dtypes},
-        untree::decode_tree,
+        untree::{decode_tree, plain_values},
         wait::slices_waited,
     };
 

@@ -18,6 +18,7 @@ mod ndarray;
 mod instance;
 mod jax;
 mod leaf;
+mod leaves;
 mod limits;
 mod pack;
 mod record;
@@ -41,13 +42,16 @@ use tierkeep::state::{
     value::Value,
 };
 
-pub(crate) use self::form::{Form, form_of};
 use self::{
     attributes::Attributes,
     form::CachedTensor,
     limits::Usage,
     pack::{Packed, Sizes},
     sharded::KnownSharded,
+};
+pub(crate) use self::{
+    form::{Form, form_of},
+    leaves::list_leaves,
 };
 use crate::{
     address::ByAddress,

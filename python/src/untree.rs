@@ -4,6 +4,7 @@
 //!
 //! This code imports no module and runs no code that the checkpoint names.
 
+mod plain;
 mod unpack;
 
 use std::cell::RefCell;
@@ -25,7 +26,10 @@ use tierkeep::{
     },
 };
 
-pub(crate) use self::unpack::{Unpacked, unpack};
+pub(crate) use self::{
+    plain::plain_values,
+    unpack::{Unpacked, unpack},
+};
 use crate::errors::{Raise, exception};
 
 static MARKS: PyOnceLock<Py<PyModule>> = PyOnceLock::new();
@@ -38,6 +42,7 @@ struct Marks<'a, 'py> {
     py: Python<'py>,
     module: Bound<'py, PyModule>,
     tensor_class: Bound<'py, PyType>,
+    mapping_class: Bound<'py, PyType>,
     packed: &'a [Unpacked],
     home: Home<'a>,
     headroom: RefCell<Headroom>,
@@ -69,14 +74,33 @@ fn damaged(py: Python<'_>, why: String) -> PyErr {
     exception(py, &tierkeep::Error::Damaged { file: "the saved state".into(), why })
 }
 
+fn markers(py: Python<'_>) -> PyResult<&Bound<'_, PyModule>> {
+    let import = || Ok::<_, PyErr>(PyModule::import(py, "tierkeep._state._markers")?.unbind());
+    Ok(MARKS.get_or_try_init(py, import)?.bind(py))
+}
+
+/// A marker whose fields the caller sets, which is faster than its `__init__`.
+fn empty_marker<'py>(class: &Bound<'py, PyType>) -> PyResult<Bound<'py, PyAny>> {
+    // SAFETY: this is how `object.__new__` creates an instance of a Python class with slots.
+    unsafe {
+        Bound::from_owned_ptr_or_err(class.py(), ffi::PyType_GenericAlloc(class.as_type_ptr(), 0))
+    }
+}
+
 impl<'a, 'py> Marks<'a, 'py> {
     fn new(py: Python<'py>, packed: &'a [Unpacked], home: Home<'a>) -> PyResult<Self> {
-        let module = MARKS.get_or_try_init(py, || {
-            Ok::<_, PyErr>(PyModule::import(py, "tierkeep._state._markers")?.unbind())
-        })?;
-        let module = module.bind(py).clone();
+        let module = markers(py)?.clone();
         let tensor_class = module.getattr("Tensor")?.cast_into()?;
-        Ok(Self { py, module, tensor_class, packed, home, headroom: RefCell::default() })
+        let mapping_class = module.getattr("Mapping")?.cast_into()?;
+        Ok(Self {
+            py,
+            module,
+            tensor_class,
+            mapping_class,
+            packed,
+            home,
+            headroom: RefCell::default(),
+        })
     }
 
     /// Announces an object with `bytes` of content, because pyo3 panics if Python cannot allocate it.
@@ -152,13 +176,9 @@ impl<'a, 'py> Marks<'a, 'py> {
         })
     }
 
-    /// Sets the fields of the marker directly, which is faster than its `__init__`.
     fn tensor(&self, tensor: &TensorRef) -> PyResult<Bound<'py, PyAny>> {
         let py = self.py;
-        let class = self.tensor_class.as_type_ptr();
-        // SAFETY: this is how `object.__new__` creates an instance of a Python class with slots.
-        let marker =
-            unsafe { Bound::from_owned_ptr_or_err(py, ffi::PyType_GenericAlloc(class, 0)) }?;
+        let marker = empty_marker(&self.tensor_class)?;
         let lib = match tensor.lib {
             Lib::Torch => intern!(py, "torch"),
             Lib::Numpy => intern!(py, "numpy"),
@@ -210,7 +230,11 @@ impl<'a, 'py> Marks<'a, 'py> {
             self.reserve(0)?;
             list.append((key?, value?))?;
         }
-        self.mark(intern!(py, "Mapping"), (kind, list, factory))
+        let marker = empty_marker(&self.mapping_class)?;
+        marker.setattr(intern!(py, "kind"), kind)?;
+        marker.setattr(intern!(py, "entries"), list)?;
+        marker.setattr(intern!(py, "factory"), factory)?;
+        Ok(marker)
     }
 
     fn fields(&self, fields: &[(String, Value)]) -> PyResult<Bound<'py, PyDict>> {

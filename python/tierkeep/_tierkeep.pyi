@@ -42,6 +42,7 @@ __all__ = [
     "is_url",
     "job_certificate",
     "join_path",
+    "list_leaves",
     "may_fall_back",
     "memory_left",
     "ml_dtypes",
@@ -54,6 +55,7 @@ __all__ = [
     "parse_path",
     "path_matches",
     "plain_span",
+    "plain_values",
     "ram_limit",
     "ram_room",
     "reader_for",
@@ -69,6 +71,7 @@ __all__ = [
     "slices_waited",
     "spell_go_back",
     "split_path",
+    "sums_of_words",
     "torch_dtypes",
     "view_folder",
 ]
@@ -522,6 +525,17 @@ def path_matches(pattern: str, path: str) -> bool:
 def are_disjoint(spans: list[tuple[tuple[int, int], bool]]) -> bool: ...
 def plain_span(tensor: Any, saved: tuple[str, tuple[int, ...]] | None) -> tuple[int, int] | None:
     """The address range of a contiguous CPU tensor of torch that has the saved dtype and shape."""
+
+def plain_values(items: Iterable[Any], make_other: Callable[..., Any]) -> list[Any] | None:
+    """The values of saved items in new containers. None if `make_other` returns None."""
+
+def list_leaves(
+    state: Any, keys: Sequence[Any], rules: tuple[Any, ...]
+) -> list[tuple[tuple[Any, ...], Any]]:
+    """See `_tree.leaves`."""
+
+def sums_of_words(tensors: list[Any], of_rows: bytes, of_columns: bytes) -> list[list[int]]:
+    """See `_shard_sums.of_words`. Returns the two parts of each sum."""
 
 def differing_tensors(shards: list[Found]) -> set[str]:
     """The paths of the tensors whose bytes differ between these shards of one checkpoint."""

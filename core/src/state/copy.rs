@@ -55,12 +55,13 @@ pub(crate) use self::{
 pub use self::{
     fill::{restore, restore_chunk},
     plan::{Memory, Piece, Plan},
+    words::word_sums,
 };
 use super::strided::Address;
 
-/// [`BLOCK_BYTES`] for a strided piece. Sixteen rows of a transpose, which use every byte of a cache line,
-/// take half of a second-level cache of 512 KiB.
-const BLOCK_BYTES_STRIDED: usize = 256 << 10;
+/// [`BLOCK_BYTES`] for a strided piece. The more rows of a transpose it has, the longer are the runs of bytes
+/// in the tensor.
+const BLOCK_BYTES_STRIDED: usize = 1 << 20;
 
 /// The length from which on a contiguous piece is copied by `fused`. In shorter ones the cost of its fence
 /// begins to show.
@@ -492,5 +493,6 @@ mod fill;
 pub(crate) mod floats;
 /// The plan: where every byte of a payload lies in memory.
 mod plan;
+mod words;
 #[cfg(test)]
 mod tests;

@@ -9,13 +9,6 @@
 //! threads (`state::copy`). The memory belongs to the caller, who promises in each unsafe call that it
 //! may be accessed.
 //!
-//! Measured as capture and restore, relative to memcpy of as many contiguous bytes. One thread, 15 rounds
-//! of benches/core/copy.rs on an Intel Xeon (family 6 model 207):
-//!
-//! - 768 of 4,096 f32 columns, in rows of 3 KiB: 1.25 and 1.23.
-//! - Every second column: 1.73 and 1.81.
-//! - A 4,096 x 4,096 transpose: 3.5 and 3.2, between 2.5 and 4 in all runs. Without tiles 15 and 16.
-//!
 //! # Invariants
 //!
 //! - Any byte range of any geometry has the bytes that a plain loop over the elements gives.
@@ -24,6 +17,8 @@
 //! - [`Strided::new`] refuses a geometry that overflows, and recognises one whose elements share memory.
 
 use std::ptr;
+
+use tierkeep_kernels::transpose::{self, Rows};
 
 use crate::error::{Error, Result};
 
@@ -220,7 +215,12 @@ impl Strided {
     ) -> usize {
         let [.., outer, inner] = self.dims[..] else { return 0 };
         let row_bytes = inner.count * self.run;
-        for j in (0..inner.count).step_by(TILE_STEPS) {
+        let of_tensor = Rows { start: place.at, stride: inner.stride, count: inner.count };
+        let of_flat = Rows { start: flat, stride: row_bytes as isize, count: rows };
+        let is_done = outer.stride == self.run as isize
+            // SAFETY: these rows are inside the tensor and inside the flat range.
+            && unsafe { transpose::copy(self.run, of_tensor, of_flat, GATHER) };
+        for j in (0..if is_done { 0 } else { inner.count }).step_by(TILE_STEPS) {
             let steps = TILE_STEPS.min(inner.count - j);
             let column = place.at.wrapping_offset(j as isize * inner.stride);
             for i in 0..rows {

@@ -256,14 +256,23 @@ fn is_lazy(tensor: &Bound<'_, PyAny>, dtype: Dtype) -> PyResult<bool> {
 }
 
 fn describe_numpy(array: &Bound<'_, PyAny>) -> PyResult<Inspection> {
+    // Nobody resizes the tensors of a state during a save.
+    let ArrayLayout { dtype, start, item_bytes, shape, strides, contiguous, read_only } =
+        ArrayLayout::of(array)?;
+    let dtype = match dtype.map_or_else(|| rarer_dtype(array), |dtype| Ok(Ok(dtype)))? {
+        Ok(dtype) => dtype,
+        Err(why) => return Ok(Err(why)),
+    };
+    let logical = shape.iter().map(|size| *size as u64).collect();
+    let form = checked_form(dtype, logical, (start, item_bytes), (&shape, &strides), contiguous);
+    Ok(form.map(|form| Form { read_only, ..form }))
+}
+
+/// The dtype of a numpy array by its name, or the reason why it cannot be stored.
+fn rarer_dtype(array: &Bound<'_, PyAny>) -> PyResult<Result<Dtype, String>> {
     let dtype_object = array.getattr("dtype")?;
     let name = dtype_object.getattr("name")?.to_string();
-    if let Some(dtype) = ml_dtype(&name) {
-        // numpy gives no access to the memory of types that it does not know.
-        let plain = array.call_method1("view", (format!("u{}", dtype.bits() / 8),))?;
-        return Ok(describe_numpy(&plain)?.map(|form| Form { dtype, ..form }));
-    }
-    let Some(dtype) = numpy_dtype(&name) else {
+    let Some(dtype) = ml_dtype(&name).or_else(|| numpy_dtype(&name)) else {
         return Ok(Err(format!(
             "an array of dtype {dtype_object}: only bool, int, float and complex of the usual \
              sizes can be stored (try a view with one of these dtypes)"
@@ -275,12 +284,7 @@ fn describe_numpy(array: &Bound<'_, PyAny>) -> PyResult<Inspection> {
              `array.astype(array.dtype.newbyteorder(\"=\"))`"
         )));
     }
-    // Nobody resizes the tensors of a state during a save.
-    let ArrayLayout { start, item_bytes, shape, strides, contiguous, read_only } =
-        ArrayLayout::of(array)?;
-    let logical = shape.iter().map(|size| *size as u64).collect();
-    let form = checked_form(dtype, logical, (start, item_bytes), (&shape, &strides), contiguous);
-    Ok(form.map(|form| Form { read_only, ..form }))
+    Ok(Ok(dtype))
 }
 
 /// Builds the description. `(start, item)` are the first byte and the bytes of one element. The strides

@@ -80,6 +80,11 @@ pub(super) fn name_of(ty: &Bound<'_, PyType>) -> PyResult<String> {
 pub(super) fn typed(walk: &Walk<'_, '_>, object: &Bound<'_, PyAny>) -> PyResult<Option<Value>> {
     let py = walk.py;
     let ty = object.get_type();
+    if let Some(numpy) = walk.numpy
+        && ty.is_subclass(numpy.generic.bind(py))?
+    {
+        return scalar(walk, object).map(Some);
+    }
     if object.is_instance(walk.types.enumeration.bind(py))? {
         return member(walk, object).map(Some);
     }
@@ -92,11 +97,6 @@ pub(super) fn typed(walk: &Walk<'_, '_>, object: &Bound<'_, PyAny>) -> PyResult<
             walk.refuse("a path that is not UTF-8: store os.fsencode(path)".to_owned())
         })?;
         return Ok(Some(Value::Path(text.to_owned())));
-    }
-    if let Some(numpy) = walk.numpy
-        && object.is_instance(numpy.generic.bind(py))?
-    {
-        return scalar(walk, object).map(Some);
     }
     if let Some(torch) = walk.torch {
         if ty.is(&torch.dtype) {
@@ -132,15 +132,16 @@ fn member(walk: &Walk<'_, '_>, object: &Bound<'_, PyAny>) -> PyResult<Value> {
 }
 
 fn scalar(walk: &Walk<'_, '_>, object: &Bound<'_, PyAny>) -> PyResult<Value> {
-    let dtype = object.getattr("dtype")?;
-    let kind = dtype.getattr("kind")?.to_string();
+    let py = walk.py;
+    let dtype = object.getattr(intern!(py, "dtype"))?;
+    let spelled: String = dtype.getattr(intern!(py, "str"))?.extract()?;
     // V: records, and types of other libraries, which this text does not identify.
-    if matches!(kind.as_str(), "O" | "V") {
+    if matches!(dtype.getattr(intern!(py, "kind"))?.extract()?, 'O' | 'V') {
         return Err(walk.refuse(format!("a numpy scalar of dtype {dtype}: store its parts")));
     }
-    let spelled = dtype.getattr("str")?.to_string();
-    let mut bytes: Vec<u8> = object.call_method0("tobytes")?.extract()?;
+    let bytes = object.call_method0(intern!(py, "tobytes"))?;
+    let mut bytes = bytes.cast::<PyBytes>()?.as_bytes().to_vec();
     // `tobytes` returns one byte for an empty numpy.bytes_.
-    bytes.truncate(dtype.getattr("itemsize")?.extract()?);
+    bytes.truncate(dtype.getattr(intern!(py, "itemsize"))?.extract()?);
     Ok(Value::NumpyScalar { dtype: spelled, bytes })
 }

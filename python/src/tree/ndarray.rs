@@ -7,6 +7,7 @@ use std::{
 };
 
 use pyo3::{intern, prelude::*, types::PyCapsule};
+use tierkeep::state::dtype::Dtype;
 
 /// The first fields of numpy's `PyArrayInterface`.
 #[repr(C)]
@@ -22,9 +23,12 @@ struct Interface {
 }
 
 const C_CONTIGUOUS: c_int = 0x1;
+const NOT_SWAPPED: c_int = 0x200;
 const WRITEABLE: c_int = 0x400;
 
 pub(super) struct ArrayLayout {
+    /// `None` unless the elements are usual numbers in this machine's byte order.
+    pub(super) dtype: Option<Dtype>,
     pub(super) start: usize,
     pub(super) item_bytes: usize,
     pub(super) shape: Vec<usize>,
@@ -61,6 +65,21 @@ impl ArrayLayout {
         }
         let start = interface.data as usize;
         let read_only = interface.flags & WRITEABLE == 0;
-        Ok(Self { start, item_bytes, shape, strides, contiguous, read_only })
+        let dtype = dtype_of(interface.kind as u8, item_bytes);
+        let dtype = dtype.filter(|_| interface.flags & NOT_SWAPPED != 0);
+        Ok(Self { dtype, start, item_bytes, shape, strides, contiguous, read_only })
     }
+}
+
+/// numpy computes the name of a dtype in Python, which takes longer than all else for a small array.
+fn dtype_of(kind: u8, item_bytes: usize) -> Option<Dtype> {
+    Some(match (kind, item_bytes) {
+        (b'b', 1) => Dtype::BOOL,
+        (b'u', 1) => Dtype::U8,
+        (b'i', 4) => Dtype::I32,
+        (b'i', 8) => Dtype::I64,
+        (b'f', 4) => Dtype::F32,
+        (b'f', 8) => Dtype::F64,
+        _ => return None,
+    })
 }

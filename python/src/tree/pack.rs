@@ -29,7 +29,7 @@ const PACKED_BYTES_MAX: usize = 2 << 30;
 /// Values that could be packed stay in the manifest until they have this many bytes together.
 const INLINE_BYTES: usize = 256 << 10;
 /// A shorter container is the structure of the state rather than data, and stays readable in the manifest,
-const ITEMS_MIN: usize = 64;
+pub(super) const ITEMS_MIN: usize = 64;
 /// unless the manifest has this many values already.
 const INLINE_VALUES: usize = 100_000;
 /// From this length on, a str or bytes is copied straight from its object into the slot.

@@ -491,10 +491,9 @@ impl<'a, 'py> Walk<'a, 'py> {
     ) {
         let index = self.tensors.len();
         // A JAX array is immutable. So it may be copied late too, as long as its memory stays alive.
-        let owned = self
-            .options
-            .owned
-            .is_some_and(|owned| owned.contains(object) || !tensor.is(object) && self.lends);
+        let owned = self.options.owned.is_some_and(|owned| {
+            owned.contains(object) || !tensor.is(object) && (self.lends || owned.contains(tensor))
+        });
         let on_device = form.device.is_some();
         let late = owned && form.bytes >= LATE_BYTES_MIN;
         if on_device {

@@ -19,6 +19,7 @@ from tierkeep._state import _encoded, _gaps, _jax, _markers, _pickles, _tree, _t
 from tierkeep._state._paths import Exclude, Keys, place
 from tierkeep._state._types import MISSING, is_torch_tensor
 from tierkeep._state.torch import _tensors
+from tierkeep._tierkeep import plain_values
 from tierkeep.errors import InvalidError, TierkeepError, UnavailableError
 
 Make = Callable[[], Any]
@@ -100,6 +101,8 @@ class Builder:
         self.unsharded: Callable[[Any, Keys], Any] = _refuse_subclass
         #: Whether some ranks saved their shards of a plain tensor as such a subclass.
         self.is_mixed: Callable[[_markers.Tensor], bool] = lambda saved: False
+        #: Whether tensors may be planned without `make_tensor`, `matched` and `CopyPlan.fitting`.
+        self.has_shortcut = type(self).make_tensor is Builder.make_tensor
         #: Maps each path for which a tensor was planned to the name of that tensor.
         self.matched: dict[Keys, str] = {}
         #: The planned values that only other ranks saved, by path.
@@ -173,8 +176,9 @@ class Builder:
 
         if isinstance(saved, _markers.Mapping):
             rows = dict(self.entries(saved, keys, live if isinstance(live, dict) else ()))
-            if self.is_flat(saved, keys):
-                return lambda: _types.make_mapping(saved, rows, like)
+            if (plain := self.plain(rows.values(), live, keys)) is not None:
+                made = dict(zip(rows, plain, strict=True))
+                return lambda: _types.make_mapping(saved, dict(made), like)
             values = plan(rows.items())
             # An entry is MISSING if it is excluded and has no live value.
             return lambda: _types.make_mapping(
@@ -182,7 +186,8 @@ class Builder:
             )
         if type(saved) in (list, tuple, _markers.Deque):
             items = own(getattr(saved, "items", saved), len(live))
-            values = list(items).copy if self.is_flat(items, keys) else plan(enumerate(items))
+            plain = self.plain(items, live, keys)
+            values = plan(enumerate(items)) if plain is None else plain.copy
             if isinstance(saved, _markers.Deque):
                 return lambda: collections.deque(values(), saved.maxlen)
             return lambda: type(saved)(values())
@@ -198,15 +203,30 @@ class Builder:
         value = self.leaf(saved, keys, like)
         return lambda: value
 
-    def is_flat(self, saved: Any, keys: Keys) -> bool:
-        """Whether `saved` is a container of numbers and strings, none of which may be excluded.
-        Its items need no plan.
+    def plain(self, items: Iterable[Any], live: Collection[Any], keys: Keys) -> list[Any] | None:
+        """The values of the children of the container at `keys`, if none needs a plan of its own.
+        They replace the `live` children. If there are none, they may have tensors too.
         """
-        if self._exclude.may_match_below(keys):
-            return False
-        if isinstance(saved, _markers.Mapping):
-            return _tree.are_scalars([value for _, value in saved.entries])
-        return type(saved) in (list, tuple) and _tree.are_scalars(saved)
+        values = live.values() if isinstance(live, Mapping) else live
+        if self._exclude.may_match_below(keys) or not _tree.are_scalars(values):
+            return None
+        is_new = self.has_shortcut and not live
+
+        def make(saved: Any, fields: list[Any] | None = None) -> Any:
+            kind = type(saved)
+            if kind is _markers.NumpyScalar:
+                return _types.make_numpy_scalar(saved)
+            if kind is _markers.Tensor and is_new and not self.is_mixed(saved):
+                is_local = saved.rank is None and saved.name[-1:] != "#" and saved.lib != "jax"
+                return self.fresh(saved, keys) if is_local else None
+            if fields is None or not is_new or _encoded.kind_of(saved) or _gaps.is_gap(saved):
+                return None
+            return _types.make_named_tuple(saved, fields)
+
+        try:
+            return plain_values(items, make)
+        except TierkeepError:
+            return None  # The plan of that value raises it with its path.
 
     def entries(
         self, saved: _markers.Mapping, keys: Keys, live: Container[Any] = ()

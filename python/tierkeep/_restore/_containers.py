@@ -233,7 +233,7 @@ class Containers:
         if is_encoded or isinstance(saved, _markers.Tensor | _markers.Object):
             self._differences.only_in_checkpoint(keys)
             return True
-        if self._builder.is_flat(saved, keys):
+        if self._builder.plain([saved], [None], keys) is not None:
             return False
         if isinstance(saved, _markers.Mapping):
             rows = self._builder.entries(saved, keys)
@@ -268,8 +268,9 @@ class Containers:
         values, rest = dict(rows), rows
         is_same = list(values) == list(current)
         gone = [] if is_same else [key for key in current if key not in values]
-        if included and self._builder.is_flat(saved, keys) and _tree.are_scalars(current.values()):
-            rest = []
+        plain = self._builder.plain(values.values(), current, keys) if included else None
+        if plain is not None:
+            values, rest = dict(zip(values, plain, strict=True)), []
         else:
             values = dict(current) if is_same else {k: current.get(k, MISSING) for k in values}
             if included and not self._context.exclude:
@@ -327,7 +328,8 @@ class Containers:
             included and len(own(items, 0)) != len(current) and self._may_resize(live, keys)
         )
         items = own(items, 0 if is_resized else len(current))
-        is_flat = included and self._builder.is_flat(items, keys) and _tree.are_scalars(current)
+        plain = self._builder.plain(items, current, keys) if included else None
+        is_flat = plain is not None
         makes: list[Make] = []
         for index, value in enumerate(() if is_flat else items):
             below = (*keys, index)
@@ -348,9 +350,9 @@ class Containers:
                 values.pop()  # Not included, and the live sequence is shorter.
             if not included and live is MISSING and not values:
                 return MISSING
-            new = list(items) if is_flat else [None if v is MISSING else v for v in values]
+            new = [None if v is MISSING else v for v in values] if plain is None else plain
             if not included:
-                new += current[len(new) :]
+                new = [*new, *current[len(new) :]]
             if isinstance(saved, _markers.Deque):
                 if type(live) is not collections.deque or live.maxlen != saved.maxlen:
                     return collections.deque(new, saved.maxlen)

@@ -63,8 +63,6 @@ class CopyPlan:
         self.has_subclasses = False
         #: A tensor of another shape keeps its values, and is no error.
         self.keeps_misfits = False
-        #: Whether `into_plain` may be used. It bypasses `fitting` and `Builder.matched`.
-        self.has_shortcut = True
         #: Each `Key` to read first, into new memory: for these objects, and for `expanded`.
         self.first: set[Key] = set()
         self._is_first = False
@@ -139,7 +137,7 @@ class CopyPlan:
         """A shortcut of `into` for most entries of a dict: unsharded tensors of this rank, whose
         live value is a contiguous tensor of torch on the CPU that fits. Returns the other rows.
         """
-        if self._is_first or self.grow or not self.has_shortcut:
+        if self._is_first or self.grow or not self._builder.has_shortcut:
             return rows
         table, targets, spans, rest = self._builder.table, self.targets, self._spans, []
         for row in rows:

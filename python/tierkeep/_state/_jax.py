@@ -342,7 +342,7 @@ def array(memory: Any, is_weak: bool = False) -> Any:
     """
     if _would_truncate(memory.dtype):
         return memory
-    made = if_imported().numpy.asarray(memory)
+    made = if_imported().device_put(memory)
     return _weak(made) if is_weak else made
 
 

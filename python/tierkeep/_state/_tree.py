@@ -14,16 +14,15 @@ import dataclasses
 import itertools
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from tierkeep._state import _jax, _omegaconf, _types
 from tierkeep._state._paths import Keys, place
+from tierkeep._tierkeep import list_leaves
 from tierkeep.errors import InvalidError
 
 #: The same as `VALUE_DEPTH_MAX` in the core.
 DEPTH_MAX = 40
-#: The same as in `python/src/tree/limits.rs`.
-_VALUES_MAX = 10_000_000
 #: Types whose values have no children, and are restored as they are stored.
 SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
 DICTS = (dict, collections.OrderedDict, collections.defaultdict, collections.Counter)
@@ -83,7 +82,10 @@ def is_node(live: Any) -> bool:
 
 def are_scalars(values: Collection[Any]) -> bool:
     """Whether all `values` are numbers, strings or None, or all are tuples of these."""
-    return _are_all(values, SCALARS)
+    found = set(map(type, values))
+    if found == {tuple}:
+        found = set(map(type, itertools.chain.from_iterable(values)))
+    return found <= SCALARS
 
 
 def child(below: Children, key: Any) -> Any:
@@ -109,67 +111,38 @@ def leaves(
 
     Args:
         keys: the path of `state`.
-        tensors: if False, also skips plain tensors of torch, which is much faster.
-        is_leaf: containers for which this is true are listed instead of entered.
+        tensors: if False, also skips plain tensors of torch and numpy, which is much faster.
+        is_leaf: containers for which this is true are listed instead of entered. It is not asked
+            about the built-in containers inside a long list.
 
     Raises:
         InvalidError: the state contains itself, or has too many levels or values.
     """
-    skipped = SCALARS if tensors else SCALARS.union(_types.plain_tensor_types())
-    plain = _types.plain_tensor_types()
-    parents: list[int] = []
-    # For each container by id: itself, its children that matter, and the number of its leaves. A
-    # container that is at many paths is entered only once, so the count is known before the list.
-    known: dict[int, tuple[Any, list[tuple[Any, Any]], int]] = {}
-
-    def count(live: Any, keys: Keys) -> int:
-        if type(live) in plain:
-            return 1
-        if id(live) in known:
-            return known[id(live)][2]
-        below = None if is_leaf is not None and is_leaf(live) else children(live)
-        if below is None:
-            return 1
-        if id(live) in parents:
-            raise InvalidError(f"cannot store {place(keys)}: it contains itself")
-        rows, total = [], 0
-        if not _are_all(below.values() if isinstance(below, dict) else below, skipped):
-            if len(parents) >= DEPTH_MAX:
-                why = f"the state is nested deeper than {DEPTH_MAX} levels"
-                raise InvalidError(f"cannot store {place(keys)}: {why}")
-            parents.append(id(live))
-            for key, value in items(below):
-                if type(value) not in skipped and (more := count(value, (*keys, key))):
-                    rows.append((key, value))
-                    total += more
-            parents.pop()
-        if total > _VALUES_MAX:
-            why = f"the state has more than {_VALUES_MAX} values: put numbers into an array"
-            raise InvalidError(f"cannot store {place(keys)}: {why}")
-        known[id(live)] = live, rows, total
-        return total
-
-    def listed(live: Any, keys: Keys) -> Iterator[tuple[Keys, Any]]:
-        if id(live) not in known:
-            yield keys, live
-            return
-        for key, value in known[id(live)][1]:
-            yield from listed(value, (*keys, key))
-
-    try:
-        return (
-            list(listed(state, keys)) if type(state) not in skipped and count(state, keys) else []
-        )
-    finally:
-        known.clear()  # The functions above are in reference cycles, and must not keep the state.
+    numpy = sys.modules.get("numpy")
+    arrays = (*_types.plain_tensor_types(), getattr(numpy, "ndarray", None))
+    skipped = (*SCALARS, *(() if tensors else (*arrays, *_numpy_scalars(numpy))))
+    return list_leaves(state, keys, _Rules(skipped, arrays, is_leaf, children, _refuse(keys)))
 
 
-def _are_all(values: Collection[Any], kinds: frozenset[type]) -> bool:
-    """Whether each of `values` has one of these types, or all are tuples of such values."""
-    found = set(map(type, values))
-    if found == {tuple}:
-        found = set(map(type, itertools.chain.from_iterable(values)))
-    return found <= kinds
+class _Rules(NamedTuple):
+    """See `python/src/tree/leaves.rs`."""
+
+    skipped: tuple[Any, ...]
+    listed: tuple[Any, ...]
+    is_leaf: Callable[[Any], bool] | None
+    children: Callable[[Any], Children | None]
+    refuse: Callable[[list[Any], str], None]
+
+
+def _numpy_scalars(numpy: Any) -> list[Any]:
+    return [getattr(numpy, name, None) for name in ("float32", "float64", "int64", "bool_")]
+
+
+def _refuse(root: Keys) -> Callable[[list[Any], str], None]:
+    def refuse(keys: list[Any], why: str) -> None:
+        raise InvalidError(f"cannot store {place((*root, *keys))}: {why}")
+
+    return refuse
 
 
 def at(state: Any, keys: Keys) -> Any:

@@ -119,12 +119,13 @@ class _Filling:
         self._plan = Plan(self._view, options, Job())
         self._context, self.copies = self._plan.context, self._plan.context.copies
         self.copies.state = state
-        self.copies.has_shortcut, self.copies.keeps_misfits = False, request.strict is False
+        self.copies.keeps_misfits = request.strict is False
         self.copies.may_cast = request.cast or request.partial_init or request.strict is False
         self._is_strict = bool(request.strict) and not request.partial_init
         # Not the plan's patterns, which must match something in the source.
         self._include, self._exclude = Include(options.include.patterns), Exclude(request.exclude)
         self._weights = _live.weights(state)
+        self._context.builder.has_shortcut = False
         self._matched = self._context.builder.matched
         #: The paths that the source need not have, and whether a warning lists them even so.
         self._optional: dict[Keys, bool] = {}

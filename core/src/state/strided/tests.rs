@@ -186,3 +186,29 @@ fn contiguous_tensor_is_copied_as_one_range() {
     // The outer two dimensions merge, although the inner one has a step.
     assert_eq!(new(&[2, 3], &[24, 8]).dims, [Dim { count: 6, stride: 8 }]);
 }
+
+#[test]
+fn dense_tensor_in_any_order_is_copied_in_tiles_as_by_a_naive_loop() {
+    let mut chance = Chance(0x711e);
+    for case in 0..300 {
+        let itemsize = 1 << chance.below(4);
+        let shape = vec![1 + chance.below(3), 1 + chance.below(80), 1 + chance.below(80)];
+        let strides = [shape[1] * shape[2], 1, shape[1]].map(|it| (it * itemsize) as isize).into();
+        let len = itemsize * shape.iter().product::<usize>();
+        let memory = Vec::from_iter((0..len).map(|_| chance.below(256) as u8));
+        let mut sample = Sample { memory: memory.clone(), first: 0, itemsize, shape, strides };
+        let payload = Vec::from_iter(sample.places().iter().map(|at| memory[*at]));
+        let tensor = sample.tensor();
+        let cut = chance.below(len);
+        assert_eq!(gathered(&tensor, cut, len - cut), payload[cut..], "case {case}");
+        for (at, n) in [(0, cut), (cut, len - cut)] {
+            // SAFETY: the tensor is the sample's buffer, and the range lies in both sources.
+            unsafe {
+                tensor.scatter(at, vec![0; n].as_ptr(), n);
+                assert_eq!(gathered(&tensor, at, n), vec![0; n], "case {case}");
+                tensor.scatter(at, payload[at..].as_ptr(), n);
+            }
+        }
+        assert_eq!(sample.memory, memory, "case {case}");
+    }
+}

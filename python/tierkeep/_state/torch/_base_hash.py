@@ -88,6 +88,12 @@ def identify(
         if method is Method.SUMS and _shard_sums.is_sharded(tensor)
     }
     sums = _shard_sums.merged(sharded, _shard_sums.add_up)
+    plain_ones = {
+        name: tensor.detach()
+        for name, tensor in tensors.items()
+        if method is Method.WORDS and _tensors.is_dense(tensor) and not tensor.is_quantized
+    }
+    words = dict(zip(plain_ones, _shard_sums.of_words([*plain_ones.values()]), strict=True))
     digest = hashlib.sha256()
     for plain, name in sorted(_wrappers.plain(tensors).items()):
         tensor = tensors[name].detach()
@@ -103,7 +109,8 @@ def identify(
             total, crc = sums.get(name) or _shard_sums.add_up([_summary(tensor)])
             digest.update(f"{total}\n".encode())
         elif method is Method.WORDS:
-            digest.update(f"{_shard_sums.of_words(tensor)}\n".encode())
+            total = words[name] if name in words else _shard_sums.of_words([tensor])[0]
+            digest.update(f"{total}\n".encode())
         else:
             flat = tensor.cpu().contiguous().reshape(-1)
             digest.update(flat.view(sys.modules["torch"].uint8).numpy())

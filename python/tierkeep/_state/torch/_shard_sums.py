@@ -13,12 +13,13 @@ import hashlib
 import math
 import sys
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from tierkeep._cluster.ranks import group
 from tierkeep._state import _sharded, _types
 from tierkeep._state.torch import _tensors
+from tierkeep._tierkeep import sums_of_words
 
 # Elements that are summed at a time. Each takes 8 bytes of temporary memory.
 _BLOCK_ELEMENTS = 1 << 22
@@ -100,21 +101,45 @@ def add_up(summaries: Any) -> tuple[int, int]:
     return total, zlib.crc32(array.array("i", [bits for _, bits in samples]))
 
 
-def of_words(tensor: Any) -> int:
-    """Another checksum, for a tensor that is not sharded: that of its bytes, as rows of words.
+def of_words(tensors: Sequence[Any]) -> list[int]:
+    """Another checksum, for tensors that are not sharded: that of their bytes, as rows of words.
+    It waits once for each device.
 
     The host computes a factor for each coordinate. For a single column, such as a packed 4-bit
     weight, the factors of `summarize` are larger than the tensor.
     """
-    torch = sys.modules["torch"]
+    totals = [0] * len(tensors)
+    queued: dict[Any, list[tuple[int, Any]]] = {}
+    dense = {}
+    for index, tensor in enumerate(tensors):
+        if not tensor.is_cpu:
+            queued.setdefault(tensor.device, []).extend((index, it) for it in _word_sums(tensor))
+        elif type(tensor) in _types.plain_tensor_types() and tensor.is_contiguous():
+            dense[index] = tensor
+        else:  # One at a time, because it is copied.
+            [totals[index]] = _on_cpu([_tensors.aligned_bytes(tensor, 1)])
+    for index, total in zip(dense, _on_cpu([*dense.values()]), strict=True):
+        totals[index] = total
+    for rows in filter(None, queued.values()):
+        sums = sys.modules["torch"].stack([one for _, one in rows]).tolist()
+        for (index, _), total in zip(rows, sums, strict=True):
+            totals[index] += total
+    return totals
+
+
+def _on_cpu(tensors: list[Any]) -> list[int]:
+    rows = max([_ROW_BYTES, *(tensor.nbytes // _ROW_BYTES for tensor in tensors)])
+    factors = _factor_bytes(0, 0, rows), _factor_bytes(1, 0, _ROW_BYTES // 4)
+    return list(map(sum, sums_of_words(tensors, *factors)))
+
+
+def _word_sums(tensor: Any) -> Iterator[Any]:
     data = _tensors.aligned_bytes(tensor, 4)
     end = len(data) - len(data) % _ROW_BYTES
-    total = 0
     if end:
-        total += int(_sum(data[:end].view(torch.int32).view(-1, _ROW_BYTES // 4), (0, 0)))
+        yield _sum(data[:end].view(sys.modules["torch"].int32).view(-1, _ROW_BYTES // 4), (0, 0))
     if end < len(data):
-        total += int(_sum(data[end:], (0,)))
-    return total
+        yield _sum(data[end:], (0,))
 
 
 def _sum(box: Any, offset: tuple[int, ...]) -> Any:
@@ -135,9 +160,13 @@ def _sum(box: Any, offset: tuple[int, ...]) -> Any:
 
 def _factors(dim: int, start: int, count: int) -> Any:
     """The factors for `count` coordinates of a dimension."""
-    torch, pages = sys.modules["torch"], range(start // 1024, (start + count - 1) // 1024 + 1)
-    data = bytearray().join(_page(dim, page) for page in pages)
-    return torch.frombuffer(data, dtype=torch.int64)[start % 1024 :][:count] | 1
+    torch = sys.modules["torch"]
+    return torch.frombuffer(bytearray(_factor_bytes(dim, start, count)), dtype=torch.int64) | 1
+
+
+def _factor_bytes(dim: int, start: int, count: int) -> bytes:
+    pages = range(start // 1024, (start + count - 1) // 1024 + 1)
+    return b"".join(_page(dim, page) for page in pages)[8 * (start % 1024) :][: 8 * count]
 
 
 @functools.lru_cache(maxsize=256)

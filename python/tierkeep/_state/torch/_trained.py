@@ -22,15 +22,17 @@ from typing import Any, NamedTuple
 
 from tierkeep._state import _encoded, _markers, _tree, _types
 from tierkeep._state._types import is_torch_tensor
-from tierkeep._state.torch import _base_hash, _modules, _tensors, _wrappers
+from tierkeep._state.torch import (
+    _base_hash,
+    _column_sums,
+    _modules,
+    _shard_sums,
+    _tensors,
+    _wrappers,
+)
 from tierkeep._state.torch._base_hash import Identity, Method
 
 logger = logging.getLogger("tierkeep")
-
-#: A prime, so that rows that change places land in other sums.
-_SUMS = 509
-#: A CPU prefetches about this many rows at once. Summing more in one pass takes twice as long.
-_BLOCK_ROWS = 16
 
 
 class _Checksums(NamedTuple):
@@ -58,7 +60,7 @@ class Trained:
         base = {name: value for name, value in base.items() if is_torch_tensor(value)}
         #: Maps the entries that saves leave out to the version of their tensor.
         self.frozen = {name: _tensors.version(value) for name, value in base.items()}
-        self._checksums = {name: _checksums(value) for name, value in base.items()}
+        self._checksums = _checksums(base)
         self._ties = {name: id(value) for name, value in base.items()}
         self._entries = len(state)
         self.base = Base(model, base, self.frozen)
@@ -67,11 +69,7 @@ class Trained:
     def state_dict(self) -> dict[str, Any]:
         """The module's state without its base."""
         state = _modules.module_state(self.model)
-        self.keep(
-            name
-            for name, value in state.items()
-            if name in self.frozen and self._has_changed(name, value)
-        )
+        self.keep(self._changed({name: state[name] for name in self.frozen if name in state}))
         if len(state) < self._entries and (gone := sorted(self.frozen.keys() - state.keys())):
             logger.warning(
                 "the frozen tensor %s is no longer in the model, and a checkpoint cannot record "
@@ -88,23 +86,24 @@ class Trained:
         self.keep(self.frozen.keys() - earlier.frozen.keys())
         self.base.first = earlier.base.first
 
-    def _has_changed(self, name: str, tensor: Any) -> bool:
-        if tensor.requires_grad or _tensors.version(tensor) != self.frozen[name]:
-            return True
-        before, local = self._checksums[name], _local(tensor)
-        # After a new sharding there is nothing to compare with.
-        if _shapes(tensor) != before.shapes:
-            return True
-        if local is None:
-            return False
-        if (local.dtype, _order(local)) != (before.dtype, before.order):
-            self._checksums[name] = _checksums(tensor)
-        # A cast is the script's, and happens again at the next start.
-        if local.dtype not in before.sums:
-            if not before.sums or _encoded.is_composite(local):
-                return False
-            local = local.detach().to(before.dtype)  # This undoes a cast to a wider type.
-        return not before.sums[local.dtype].equal(_sums(local, before.order))
+    def _changed(self, tensors: dict[str, Any]) -> list[str]:
+        """The names of those frozen tensors that have changed."""
+        changed, as_before = [], {}
+        for name, tensor in tensors.items():
+            before, local = self._checksums[name], _local(tensor)
+            is_written = tensor.requires_grad or _tensors.version(tensor) != self.frozen[name]
+            # After a new sharding there is nothing to compare with.
+            if is_written or _shapes(tensor) != before.shapes:
+                changed.append(name)
+            elif local is not None and (local.dtype, _order(local)) == (before.dtype, before.order):
+                as_before[name] = local
+            elif local is not None:
+                self._checksums |= _checksums({name: tensor})
+                changed += [] if _is_only_converted(local, before) else [name]
+        rows = [(local, self._checksums[name].order) for name, local in as_before.items()]
+        for (name, local), now in zip(as_before.items(), _sums(rows), strict=True):
+            changed += [] if now == self._checksums[name].sums[local.dtype] else [name]
+        return changed
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Loads the result of `state_dict`."""
@@ -272,38 +271,49 @@ def _order(local: Any) -> list[int]:
     return sorted(range(local.ndim), key=local.stride, reverse=True)
 
 
-def _checksums(tensor: Any) -> _Checksums:
-    if (local := _local(tensor)) is None:
-        return _Checksums(_shapes(tensor), None, [], {})
-    torch, order = sys.modules["torch"], _order(local)
-    sums = {local.dtype: _sums(local, order)}
-    if local.is_floating_point() and not _encoded.is_composite(local):
-        # A cast that loses bits cannot be undone, and must not hide a write.
-        for dtype in {torch.float32, torch.bfloat16, torch.float16} - {local.dtype}:
-            if dtype.itemsize <= local.dtype.itemsize:
-                sums[dtype] = _sums(local.detach().to(dtype), order)
-    return _Checksums(_shapes(tensor), local.dtype, order, sums)
+def _checksums(tensors: dict[str, Any]) -> dict[str, _Checksums]:
+    parts = {name: local for name, one in tensors.items() if (local := _local(one)) is not None}
+    rows = [(local, _order(local)) for local in parts.values()]
+    found = {name: _Checksums(_shapes(tensor), None, [], {}) for name, tensor in tensors.items()}
+    for name, (local, order), own in zip(parts, rows, _sums(rows), strict=True):
+        sums = {local.dtype: own, **_sums_of_casts(local, order)}
+        found[name] = _Checksums(found[name].shapes, local.dtype, order, sums)
+    return found
 
 
-def _sums(local: Any, order: list[int]) -> Any:
-    """Sums of a tensor's bytes, with its dimensions in `order`, computed on its device. They show
-    an update through `.data`, such as that of a teacher network.
-    """
+def _sums_of_casts(local: Any, order: list[int]) -> dict[Any, Any]:
+    """A cast that loses bits cannot be undone, and must not hide a write."""
     torch = sys.modules["torch"]
-    if _encoded.is_composite(local):
-        parts = [_local(t) for _, t in _tree.leaves(_encoded.encode(local)) if is_torch_tensor(t)]
-        sums = [_sums(part, _order(part)) for part in parts if part is not None]
-        return torch.cat([torch.empty(0, dtype=torch.uint8, device="cpu"), *sums])
-    data = _tensors.aligned_bytes(local.detach().permute(order), 8)
-    end = len(data) - len(data) % (8 * _SUMS)
-    columns = _column_sums(data[:end].view(torch.int64).view(-1, _SUMS))
-    return torch.cat([columns.view(torch.uint8), data[end:]]).cpu()
+    if not local.is_floating_point() or _encoded.is_composite(local):
+        return {}
+    others = {torch.float32, torch.bfloat16, torch.float16} - {local.dtype}
+    narrow = [dtype for dtype in others if dtype.itemsize <= local.dtype.itemsize]
+    return {dtype: _sums([(local.to(dtype), order)])[0] for dtype in narrow}
 
 
-def _column_sums(rows: Any) -> Any:
-    """`rows.sum(0)`, at the speed of memory and with at most 4 MiB of partial sums."""
-    if not rows.is_cpu or len(rows) < 4 * _BLOCK_ROWS:
-        return rows.sum(0)
-    odd = len(rows) % _BLOCK_ROWS
-    blocks = rows[odd:].view(-1, _BLOCK_ROWS, _SUMS)
-    return sum((part.sum(1).sum(0) for part in blocks.split(1024)), rows[:odd].sum(0))
+def _is_only_converted(local: Any, before: _Checksums) -> bool:
+    """A cast or another memory format is the script's, and happens again at the next start."""
+    if local.dtype not in before.sums:
+        if not before.sums or _encoded.is_composite(local):
+            return True
+        local = local.to(before.dtype)  # This undoes a cast to a wider type.
+    return bool(_sums([(local, before.order)]) == [before.sums[local.dtype]])
+
+
+def _sums(rows: list[tuple[Any, list[int]]]) -> list[Any]:
+    """Sums of the bytes of tensors, each with its dimensions in an order. They show an update
+    through `.data`, such as that of a teacher network.
+    """
+    torch, on_cpu = sys.modules["torch"], {}
+    sums: dict[int, Any] = {}
+    for index, (local, order) in enumerate(rows):
+        if _encoded.is_composite(local):
+            leaves = _tree.leaves(_encoded.encode(local))
+            parts = [_local(one) for _, one in leaves if is_torch_tensor(one)]
+            sums[index] = _sums([(one, _order(one)) for one in parts if one is not None])
+        elif local.is_cpu:
+            on_cpu[index] = local.permute(order)
+        else:
+            sums[index] = _encoded.bytes_of(torch.cat(_column_sums.parts(local.permute(order))))
+    sums.update(zip(on_cpu, _shard_sums.of_words([*on_cpu.values()]), strict=True))
+    return [sums[index] for index in range(len(rows))]
