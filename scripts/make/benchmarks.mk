@@ -4,6 +4,8 @@
 #+   make bench    build with the `dist` profile, measure it beside a copy and other tools, and write
 #+                 benches/RESULTS.md; 11 minutes after the build, wants 10 GiB of free memory and a quiet machine.
 #+                 BENCH_WHEEL=FILE or BENCH_WHEEL=installed builds nothing; BENCH_ARGS=--help lists the options
+#+   make bench-wide
+#+                 each feature beside its baseline, on inputs that a seed chooses; takes BENCH_WHEEL and BENCH_ARGS
 #+   make bench-lost-time
 #+                 the time that a job loses to crashes and lost nodes, beside other tools; 11 minutes after
 #+                 the build, wants root and a quiet machine; takes BENCH_WHEEL and BENCH_ARGS
@@ -23,7 +25,7 @@
 #+                 minutes; prints JSON
 #+
 
-.PHONY: bench-package bench-lost-time bench-failures bench-managers bench-nodes bench-object bench-compress
+.PHONY: bench-package bench-wide bench-lost-time bench-failures bench-managers bench-nodes bench-object bench-compress
 
 $(BENCH): $(SYSTEM) benches/suite/requirements.txt
 	@rm -rf $(VENV)/bench
@@ -44,6 +46,9 @@ ifneq ($(BENCH_WHEEL),installed)
 endif
 
 BENCH_PYTHON := PYTHONPATH=$(abspath build/bench/package):$(abspath $(VENV)/bench) $(BIN)/python
+
+bench-wide: bench-package
+	$(BENCH_PYTHON) benches/suite/wide.py $(BENCH_ARGS)
 
 bench-lost-time: lab-tools bench-package nvrx
 	$(subst PYTHONPATH=,PYTHONPATH=$(abspath $(VENV)/nvrx):,$(BENCH_PYTHON)) benches/lost_time/run.py $(BENCH_ARGS)

@@ -1,0 +1,22 @@
+"""The cases of `wide.py`, by name. Each runs in a process of its own."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from wide_cases import commands, states, training
+from wide_cases.base import Input, Row
+
+CASES: dict[str, Callable[[Input], list[Row]]] = {
+    **{f"values: {name}": partial(states.values, name) for name in states.VALUES},
+    **{f"tensors: {name}": partial(states.layout, name) for name in states.LAYOUTS},
+    "tensors: many": states.many_tensors,
+    "arrays of JAX": states.jax_arrays,
+    "AdamW": training.adamw,
+    "LoRA": training.lora,
+    "DDP": training.ddp,
+    "README": training.readme_script,
+    "reading a run": commands.reading,
+    "commands": commands.commands,
+}
