@@ -136,11 +136,11 @@ fn metrics_added_after_a_save_are_stored_and_used_to_pick_the_best_checkpoint() 
         let news = [("loss", better), ("lr", 0.1)];
         let again = weights.save(&ckpt, step, &news, &["evaluated"]).unwrap();
         assert_eq!(again.step(), step);
-        let notes = || common::files(&places.destination().join("_notes")).len();
-        let before = notes();
+        let notes = || common::files(&places.destination().join("_notes"));
+        let before = notes(); // Retention may delete those of older steps at any time.
         weights.save(&ckpt, step, &news, &["evaluated"]).unwrap();
         weights.save(&ckpt, step, &[], &[]).unwrap();
-        assert_eq!(notes(), before, "nothing new writes nothing");
+        assert!(notes().iter().all(|note| before.contains(note)), "nothing new writes nothing");
     }
     close(&ckpt);
     assert_eq!(sealed(&places.destination(), places.ram()), [2, 4]);
