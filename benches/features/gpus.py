@@ -111,8 +111,9 @@ def main() -> None:
     args = parser.parse_args()
     torch.cuda.set_device(device := torch.device("cuda", int(os.environ["LOCAL_RANK"])))
     dist.init_process_group(args.backend)
-    with tempfile.TemporaryDirectory() as own:
-        dist.broadcast_object_list(folders := [own])
+    with tempfile.TemporaryDirectory() as own, tempfile.TemporaryDirectory(dir="/dev/shm") as ram:
+        dist.broadcast_object_list(folders := [own, ram])
+        os.environ["TIERKEEP_RAM_DIR"] = folders[1]
         if dist.get_rank() == 0:
             name = torch.cuda.get_device_properties(device).name
             print(f"{dist.get_world_size()} x {name}, torch {torch.__version__}, {args.gib} GiB")

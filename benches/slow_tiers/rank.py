@@ -33,7 +33,7 @@ class Rank:
         """Returns the seconds until training can begin."""
         self.saves.clear()
         begun = time.perf_counter()
-        self.ckpt = tierkeep.Checkpointer(destination, **settings)
+        self.ckpt = tierkeep.Checkpointer(destination, **{"every": 1, **settings})
         self.found = self.ckpt.restore(self.state)
         return time.perf_counter() - begun
 

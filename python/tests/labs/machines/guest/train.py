@@ -23,7 +23,7 @@ args = parser.parse_intermixed_args()
 settings = {name: ast.literal_eval(value) for name, value in (s.split("=") for s in args.settings)}
 
 weights = np.full(int(args.mib * 2**18), -1, np.int32)
-with tierkeep.Checkpointer(args.run, **settings) as ckpt:
+with tierkeep.Checkpointer(args.run, **{"every": 1, **settings}) as ckpt:
     found = ckpt.restore({"w": weights})
     first = found.step if found else 0
     assert not found or weights.min() == weights.max() == first * 100 + ckpt.rank, "wrong bytes"
