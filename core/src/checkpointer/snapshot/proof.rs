@@ -45,7 +45,7 @@ impl Proof {
     /// The first tensor whose copy differs from what [`take`](Self::take) has read.
     ///
     /// # Safety
-    /// The whole payload lies at `payload`, and nobody writes to it.
+    /// The whole payload is at `payload`, and nobody writes to it.
     pub(super) unsafe fn changed(
         &self,
         payload: *const u8,

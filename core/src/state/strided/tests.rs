@@ -202,7 +202,7 @@ fn dense_tensor_in_any_order_is_copied_in_tiles_as_by_a_naive_loop() {
         let cut = chance.below(len);
         assert_eq!(gathered(&tensor, cut, len - cut), payload[cut..], "case {case}");
         for (at, n) in [(0, cut), (cut, len - cut)] {
-            // SAFETY: the tensor is the sample's buffer, and the range lies in both sources.
+            // SAFETY: the tensor is the sample's buffer, and the range is in both sources.
             unsafe {
                 tensor.scatter(at, vec![0; n].as_ptr(), n);
                 assert_eq!(gathered(&tensor, at, n), vec![0; n], "case {case}");
