@@ -1,48 +1,106 @@
 //! A sum of 32-bit words, each multiplied by a factor for its row and one for its column, modulo 2^64.
 //!
-//! A GPU computes the same sum with a few calls of PyTorch, which it cannot do for a CRC.
+//! Any device can compute the same sum with a few calls of PyTorch, which it cannot do for a CRC.
 
 /// The words in one row.
 pub const COLUMNS: usize = 2048;
 /// The bytes in one row.
 pub const ROW_BYTES: usize = 4 * COLUMNS;
 
-/// The sum of `rows`, each of which has a factor in `of_rows`. Words are signed and little-endian.
-#[must_use]
-pub fn sum(rows: &[[u8; ROW_BYTES]], of_rows: &[u64], of_columns: &[u64; COLUMNS]) -> u64 {
-    #[cfg(target_arch = "x86_64")]
-    {
-        #[target_feature(enable = "avx512dq")]
-        fn with_avx512(rows: &[[u8; ROW_BYTES]], a: &[u64], b: &[u64; COLUMNS]) -> u64 {
-            portable(rows, a, b)
-        }
-        #[target_feature(enable = "avx2")]
-        fn with_avx2(rows: &[[u8; ROW_BYTES]], a: &[u64], b: &[u64; COLUMNS]) -> u64 {
-            portable(rows, a, b)
-        }
-        if is_x86_feature_detected!("avx512dq") {
-            // SAFETY: the processor has this feature.
-            return unsafe { with_avx512(rows, of_rows, of_columns) };
-        }
-        if is_x86_feature_detected!("avx2") {
-            // SAFETY: the processor has this feature.
-            return unsafe { with_avx2(rows, of_rows, of_columns) };
-        }
-    }
-    portable(rows, of_rows, of_columns)
+/// The factors of the columns, each as `low + (high << 32)`. Most processors have no fast vector
+/// instruction for a product of 64 bits, and of the product with `high` only 32 bits count.
+pub struct Columns {
+    low: [i32; COLUMNS],
+    high: [i32; COLUMNS],
 }
 
-/// The compiler turns this into the vector instructions of its caller.
-#[inline(always)]
-fn portable(rows: &[[u8; ROW_BYTES]], of_rows: &[u64], of_columns: &[u64; COLUMNS]) -> u64 {
-    let mut total = 0_u64;
-    for (row, of_row) in rows.iter().zip(of_rows) {
-        let mut sum = 0_u64;
-        for (word, factor) in row.as_chunks().0.iter().zip(of_columns) {
-            let word = i64::from(i32::from_le_bytes(*word)).cast_unsigned();
-            sum = sum.wrapping_add(word.wrapping_mul(*factor));
-        }
-        total = total.wrapping_add(sum.wrapping_mul(*of_row));
+impl Columns {
+    /// Splits the factors.
+    #[must_use]
+    pub fn new(factors: &[u64; COLUMNS]) -> Self {
+        let low = |factor: u64| factor as i32;
+        let high = |factor: u64| (factor.wrapping_sub(low(factor) as u64) >> 32) as i32;
+        Self { low: factors.map(low), high: factors.map(high) }
     }
-    total
+}
+
+/// The sum of `rows`, each of which has a factor in `of_rows`. Words are signed and little-endian.
+#[must_use]
+pub fn sum(rows: &[[u8; ROW_BYTES]], of_rows: &[u64], columns: &Columns) -> u64 {
+    let products = rows.iter().zip(of_rows);
+    products
+        .map(|(row, factor)| of_row(row, columns).wrapping_mul(*factor))
+        .fold(0, u64::wrapping_add)
+}
+
+fn of_row(row: &[u8; ROW_BYTES], columns: &Columns) -> u64 {
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("avx2") {
+        // SAFETY: the processor has this feature.
+        return unsafe { with_avx2(row, columns) };
+    }
+    portable(row, columns)
+}
+
+fn portable(row: &[u8; ROW_BYTES], columns: &Columns) -> u64 {
+    let (mut low, mut high) = (0_i64, 0_i32);
+    for (column, word) in row.as_chunks().0.iter().enumerate() {
+        let word = i32::from_le_bytes(*word);
+        low = low.wrapping_add(i64::from(word) * i64::from(columns.low[column]));
+        high = high.wrapping_add(word.wrapping_mul(columns.high[column]));
+    }
+    joined(low, high)
+}
+
+fn joined(low: i64, high: i32) -> u64 {
+    low.wrapping_add(i64::from(high) << 32).cast_unsigned()
+}
+
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "avx2")]
+fn with_avx2(row: &[u8; ROW_BYTES], columns: &Columns) -> u64 {
+    use std::arch::x86_64::*;
+
+    let (mut low, mut high) = (_mm256_setzero_si256(), _mm256_setzero_si256());
+    for column in (0..COLUMNS).step_by(8) {
+        // SAFETY: each of the three arrays has eight words from this column on.
+        let [words, of_low, of_high] =
+            [row.as_ptr().cast(), columns.low.as_ptr(), columns.high.as_ptr()]
+                .map(|start| unsafe { _mm256_loadu_si256(start.add(column).cast()) });
+        // The processor's own prefetching stops at the end of each page.
+        _mm_prefetch::<_MM_HINT_T0>(row.as_ptr().wrapping_add(4 * column + 2048).cast());
+        let even = _mm256_mul_epi32(words, of_low);
+        let odd = _mm256_mul_epi32(_mm256_srli_epi64::<32>(words), _mm256_srli_epi64::<32>(of_low));
+        low = _mm256_add_epi64(low, _mm256_add_epi64(even, odd));
+        high = _mm256_add_epi32(high, _mm256_mullo_epi32(words, of_high));
+    }
+    // SAFETY: all these types have 32 bytes, and any bits are valid.
+    let (low, high) = unsafe {
+        (
+            std::mem::transmute::<__m256i, [i64; 4]>(low),
+            std::mem::transmute::<__m256i, [i32; 8]>(high),
+        )
+    };
+    joined(low.into_iter().fold(0, i64::wrapping_add), high.into_iter().fold(0, i32::wrapping_add))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_kernel_gives_the_sum_of_the_definition() {
+        let mut state = 1_u64;
+        let mut next = || {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            state ^ (state >> 29)
+        };
+        let factors: [u64; COLUMNS] = std::array::from_fn(|_| next());
+        let row: [u8; ROW_BYTES] = std::array::from_fn(|_| next() as u8);
+        let words = row.as_chunks().0.iter().map(|word| i32::from_le_bytes(*word) as u64);
+        let products = words.zip(factors).map(|(word, factor)| word.wrapping_mul(factor));
+        let expected = products.fold(0, u64::wrapping_add);
+        assert_eq!(portable(&row, &Columns::new(&factors)), expected);
+        assert_eq!(of_row(&row, &Columns::new(&factors)), expected);
+    }
 }

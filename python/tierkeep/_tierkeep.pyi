@@ -43,6 +43,7 @@ __all__ = [
     "job_certificate",
     "join_path",
     "list_leaves",
+    "match_plain",
     "may_fall_back",
     "memory_left",
     "ml_dtypes",
@@ -54,7 +55,6 @@ __all__ = [
     "parse_local",
     "parse_path",
     "path_matches",
-    "plain_span",
     "plain_values",
     "ram_limit",
     "ram_room",
@@ -523,8 +523,14 @@ def path_matches(pattern: str, path: str) -> bool:
     """Whether the glob pattern matches the complete path."""
 
 def are_disjoint(spans: list[tuple[tuple[int, int], bool]]) -> bool: ...
-def plain_span(tensor: Any, saved: tuple[str, tuple[int, ...]] | None) -> tuple[int, int] | None:
-    """The address range of a contiguous CPU tensor of torch that has the saved dtype and shape."""
+def match_plain(
+    rows: list[Any],
+    live: dict[Any, Any],
+    table: dict[str, Any],
+    targets: dict[Any, Any],
+    spans: dict[Any, Any],
+) -> list[Any]:
+    """See `CopyPlan.into_plain`."""
 
 def plain_values(items: Iterable[Any], make_other: Callable[..., Any]) -> list[Any] | None:
     """The values of saved items in new containers. None if `make_other` returns None."""
@@ -534,8 +540,10 @@ def list_leaves(
 ) -> list[tuple[tuple[Any, ...], Any]]:
     """See `_tree.leaves`."""
 
-def sums_of_words(tensors: list[Any], of_rows: bytes, of_columns: bytes) -> list[list[int]]:
-    """See `_shard_sums.of_words`. Returns the two parts of each sum."""
+def sums_of_words(
+    tensors: Sequence[Any], factors: Callable[[int, int, int], bytes]
+) -> list[int | None]:
+    """See `_word_sums`. None for each tensor that is not contiguous in host memory."""
 
 def differing_tensors(shards: list[Found]) -> set[str]:
     """The paths of the tensors whose bytes differ between these shards of one checkpoint."""

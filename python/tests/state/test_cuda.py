@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from pathlib import Path
 from textwrap import dedent
 from typing import Any, Literal
 
+import numpy as np
 import pytest
 import torch
 from agents import Agent
@@ -21,6 +23,7 @@ from same import fingerprint
 
 import tierkeep
 from tierkeep._state.device import _pinning
+from tierkeep._state.torch import _sum_kernel, _word_sums
 
 pytestmark = [pytest.mark.tmpfs, pytest.mark.usefixtures("two_slots")]
 
@@ -168,21 +171,58 @@ def test_copy_is_ordered_after_the_current_cuda_stream(run: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("through_data", [False, True])
+@pytest.mark.parametrize("how", ["counted", "through data", "a swap"])
 def test_tensor_modified_during_its_background_copy_never_corrupts_the_checkpoint(
-    run: Path, busy: Any, through_data: bool
+    run: Path, busy: Any, how: str
 ) -> None:
-    big = torch.nn.Parameter(torch.ones(64 * MEGA, device="cuda"))
+    values = torch.rand(64 * MEGA)
+    big = torch.nn.Parameter(values.cuda())
     optimizer = torch.optim.SGD([big])
     with tierkeep.Checkpointer(run, capture="overlap") as ckpt:
         ckpt.guard(optimizer)
         with busy():
             save = ckpt.save(1, {"big": big})
-            (big.data if through_data else big.detach()).fill_(7)
+            if how == "a swap":  # It keeps any sum without weights.
+                pair = big.data.view(torch.int64)[-5000::509][:2]
+                pair.copy_(torch.cat([pair[1:], pair[:1]]))
+            else:
+                (big.detach() if how == "counted" else big.data).fill_(7)
         with contextlib.suppress(tierkeep.InvalidError):  # A GPU may finish before the write.
             save.wait("disk")
-            assert bool((tierkeep.load(run)["big"] == 1).all())
+            assert tierkeep.load(run)["big"].equal(values)
         ckpt.save(2, {"big": big})
+
+
+def plain_sum(data: bytes) -> int:
+    """The checksum of `_word_sums`, by its definition."""
+    rows, columns = (
+        np.frombuffer(_word_sums.factor_bytes(dim, 0, count), np.int64) | 1
+        for dim, count in enumerate([max(8192, len(data) // 8192), 2048])
+    )
+    end = len(data) // 8192 * 8192
+    words = np.frombuffer(data[:end], np.int32).reshape(-1, 2048)
+    rest = np.frombuffer(data[end:], np.uint8)
+    return int((words @ columns) @ rows[: len(words)]) + int(rest @ rows[: len(rest)])
+
+
+@pytest.mark.parametrize("owner", ["embedded"], indirect=True)
+@pytest.mark.parametrize("with_kernel", [True, False] if HAS_GPU else [False])
+def test_device_and_host_compute_the_checksum_of_its_definition(monkeypatch, with_kernel):
+    if not with_kernel:
+        monkeypatch.setattr(_sum_kernel, "for_device", lambda device: None)
+        monkeypatch.setattr(_word_sums, "_BLOCK_ROWS", 50)
+    sizes = [0, 1, 8191, 8192, 64 * 8192, 64 * 8192 + 1, 128 * 8192 - 1, 300 * MEGA]
+    sizes += [random.randrange(1 << random.randrange(22)) for _ in range(40)]
+    tensors = {"cpu": [], "cuda": []}
+    for size in sizes:
+        data = torch.randint(256, (2 * size + 3,), dtype=torch.uint8)
+        first, step = random.choice([0, 0, 1, 2]), random.choice([1, 1, 2])
+        for device, found in tensors.items():
+            found.append(data.to(device)[first::step][:size])
+    expected = [plain_sum(one.numpy().tobytes()) for one in tensors["cpu"]]
+    assert _word_sums.of(tensors["cpu"]) == expected
+    assert _word_sums.of(tensors["cuda"]) == expected
+    assert (_sum_kernel.for_device(tensors["cuda"][0].device) is not None) is with_kernel
 
 
 @pytest.mark.sample(1)

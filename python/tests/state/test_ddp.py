@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import json
-import random
 import textwrap
 
 import pytest
-import torch
 from ddp_job import TRAITS, copies
 from processes import ended, start
 from seeds import SEED
-
-from tierkeep._state.torch._checksums import checksums
 
 HEAD = """
 import contextlib, os, pathlib, sys, torch, torch.distributed as dist, tierkeep
@@ -258,17 +254,6 @@ def test_final_save_after_a_stop_does_not_finish_the_job(run):
         assert tierkeep.latest_step(run) == step and copies(run, step) == 1
     """
     on_ranks(2, script, run)
-
-
-@pytest.mark.parametrize("size", [4096, 8191, 1_100_003])
-def test_checksum_changes_with_any_bit_and_with_the_order(size):
-    data = torch.randint(256, (size + 1,), dtype=torch.uint8)[1:]
-    variants = [data, data.roll(4), data.roll(size // 2)]
-    for index in (0, size - 1, *random.sample(range(1, size - 1), 8)):
-        variants.append(data.clone())
-        variants[-1][index] ^= 1 << random.randrange(8)
-    assert len({checksums({"x": variant})["x"] for variant in variants}) == len(variants)
-    assert checksums({"x": data}) == checksums({"x": data.clone()})
 
 
 @pytest.mark.slow

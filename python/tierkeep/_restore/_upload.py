@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from tierkeep._restore._builder import Key, Make, Part
 from tierkeep._state import _copy_check, _jax, _tree, _types
-from tierkeep._state.device import _pinning
+from tierkeep._state.torch import _tensors
 
 logger = logging.getLogger("tierkeep")
 
@@ -46,12 +46,12 @@ def to_torch(rows: Sequence[Row], *, may_split: bool = True) -> Turns:
     buffers: list[tuple[Any, list[Any]]] = []
     for group in _groups(rows, size):
         buffer, events = (
-            buffers.pop(0) if len(buffers) == 2 else (_pinning.buffer(size, wants_pinned), [])
+            buffers.pop(0) if len(buffers) == 2 else (_tensors.host_buffer(size, wants_pinned), [])
         )
         _wait(events)
         buffers.append((buffer, events))
         if (room := _room(group[0])) > size:
-            buffer = _pinning.buffer(room, pinned=False)
+            buffer = _tensors.host_buffer(room, pinned=False)
         at, targets, devices = 0, [], set()
         for row in group:
             key, dtype, (live, *_) = row

@@ -18,15 +18,14 @@ from __future__ import annotations
 import functools
 import hashlib
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from tierkeep._cluster.nodes import Nodes
 from tierkeep._cluster.ranks.entries import SharedEntries
 from tierkeep._cluster.ranks.group import Group
 from tierkeep._cluster.ranks.store import distributed
-from tierkeep._state.torch import _ddp
-from tierkeep._state.torch._checksums import checksums
+from tierkeep._state.torch import _ddp, _word_sums
 from tierkeep._state.torch._expanded import Expanded
 
 logger = logging.getLogger("tierkeep")
@@ -165,9 +164,14 @@ def _intersection(reports: list[list[str]]) -> list[str]:
     return [*set(reports[0]).intersection(*reports[1:])]
 
 
-def _checksums(tensors: dict[str, Any], names: Iterable[str]) -> dict[str, str]:
+def _checksums(tensors: dict[str, Any], names: Collection[str]) -> dict[str, str]:
+    """For each name, a checksum of that name and of its tensor's bytes."""
     try:
-        return checksums({name: tensors[name] for name in names})
+        totals = _word_sums.of([tensors[name] for name in names])
     except RuntimeError as error:  # Such as a device without free memory, which a save can bear.
         logger.info("could not compare the ranks' tensors, so each stores its own: %s", error)
         return {}
+    return {
+        name: hashlib.blake2b(f"{name} {total}".encode(), digest_size=12).hexdigest()
+        for name, total in zip(names, totals, strict=True)
+    }

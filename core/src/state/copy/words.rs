@@ -1,6 +1,6 @@
 //! Weighted sums of the bytes of many tensors, on several threads (`tierkeep_kernels::words`).
 
-use tierkeep_kernels::words::{self, COLUMNS, ROW_BYTES};
+use tierkeep_kernels::words::{self, COLUMNS, Columns, ROW_BYTES};
 
 use super::on_threads;
 
@@ -29,9 +29,10 @@ pub fn word_sums(
         let products = products.map(|(byte, factor)| factor.wrapping_mul(u64::from(*byte)));
         sums.push([0, products.fold(0, u64::wrapping_add)]);
     }
+    let columns = Columns::new(of_columns);
     let of_units = on_threads(units.len(), threads, |unit| {
         let (index, rows, factors) = units[unit];
-        Some((index, words::sum(rows, factors, of_columns)))
+        Some((index, words::sum(rows, factors, &columns)))
     });
     for (index, sum) in of_units {
         sums[index][0] = sum.wrapping_add(sums[index][0]);

@@ -30,6 +30,7 @@ from tierkeep._state._copy_check import SaveCheck, WrongCopyError, wrong_copy
 from tierkeep._state.device import _numa, _pinning
 from tierkeep._state.device._pinning import PinnedSlot
 from tierkeep._state.device._proof import Proof
+from tierkeep._state.torch import _tensors
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -302,7 +303,7 @@ class _Plan:
         memory = (ctypes.c_char * nbytes).from_address(address)
         self.memory = torch.frombuffer(memory, dtype=torch.uint8)
         if slot.covers(nbytes) and (size := nbytes - slot.pinned) > 0:
-            self._tail = _pinning.buffer(size)
+            self._tail = _tensors.host_buffer(size)
         self.devices = {row[0].device.index for row in rows if row[0].is_cuda}
         self.blocking: list[_Stage] = []
         #: The early and the late stages of each CUDA device.
@@ -316,7 +317,7 @@ class _Plan:
                     late.setdefault(device, []).append(index)
             self._add(stages, index, row)
         #: For the rows that are copied after the caller's stream has continued.
-        self.proofs = [Proof(rows, indices) for indices in late.values()]
+        self.proofs = [Proof(rows, indices, self.memory) for indices in late.values()]
 
     def _add(self, stages: list[_Stage], index: int, row: Row) -> None:
         tensor, offset, size, is_late = row
@@ -456,7 +457,7 @@ class Landing:
         check, self.check = self.check, None
         if self._plan is None:
             return None
-        offsets = (proof.changed(self._plan.memory) for proof in self._plan.proofs)
+        offsets = (proof.changed() for proof in self._plan.proofs)
         changed = next((offset for offset in offsets if offset is not None), None)
         for tensor, _, _, is_late in check.wrong_rows() if check else ():
             if changed is None or not is_late:

@@ -15,7 +15,6 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from typing import Any
 
 #: A registration holds a lock of the driver that all processes of the node need, for 50 to 100 ms
 #: per GB. Some kernels refuse more than 2 GB in one call.
@@ -33,15 +32,6 @@ _RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 def is_supported(device: str) -> bool:
     """Whether to pin slots for this device. AMD advises against registering many gigabytes."""
     return device.startswith("cuda") and not sys.modules["torch"].version.hip
-
-
-def buffer(nbytes: int, pinned: bool = True) -> Any:
-    """New host memory. If it cannot be pinned, CUDA's copies still work, but block."""
-    torch = sys.modules["torch"]
-    try:
-        return torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=pinned)
-    except RuntimeError:
-        return torch.empty(nbytes, dtype=torch.uint8, device="cpu")
 
 
 class PinnedSlot:

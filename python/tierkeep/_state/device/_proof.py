@@ -10,32 +10,25 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from tierkeep._state.device import _pinning
-from tierkeep._state.torch import _column_sums
+from tierkeep._state.torch import _tensors, _word_sums
 
 
 class Proof:
     """The sums of the rows at `indices`, whose tensors are on one device."""
 
-    def __init__(self, rows: Sequence[Any], indices: list[int]) -> None:
+    def __init__(self, rows: Sequence[Any], indices: list[int], slot: Any) -> None:
         self._indices = indices
-        self._ranges: list[tuple[int, int]] = [rows[index][1:3] for index in indices]
-        self._taken: Any = None
+        self._offsets: list[int] = [rows[index][1] for index in indices]
+        self._copies = [slot.narrow(0, *rows[index][1:3]) for index in indices]
+        self._taken = _tensors.host_buffer(16 * len(indices)).view(sys.modules["torch"].int64)
 
     def take(self, rows: Sequence[Any]) -> None:
         """Queues the sums on the current stream."""
-        parts = [part for index in self._indices for part in _column_sums.parts(rows[index][0])]
-        sums = sys.modules["torch"].cat(parts)
-        if self._taken is None:
-            self._taken = _pinning.buffer(len(sums))
-        self._taken.copy_(sums, non_blocking=True)
+        sums = _word_sums.queue([rows[index][0] for index in self._indices])
+        self._taken.copy_(sums.view(-1), non_blocking=True)
 
-    def changed(self, slot: Any) -> int | None:
-        """The offset of the first tensor whose copy in `slot` has other sums."""
-        done = 0
-        for offset, size in self._ranges:
-            for part in _column_sums.parts(slot[offset : offset + size]):
-                if not part.equal(self._taken[done : done + len(part)]):
-                    return offset
-                done += len(part)
-        return None
+    def changed(self) -> int | None:
+        """The offset of the first tensor whose copy in the slot has another sum."""
+        taken = map(sum, self._taken.view(-1, 2).tolist())
+        rows = zip(self._offsets, taken, _word_sums.of(self._copies), strict=True)
+        return next((offset for offset, before, now in rows if before != now), None)

@@ -2,31 +2,28 @@
 
 The bits of each element are multiplied by one pseudo-random odd number for each of its coordinates,
 and all products are added modulo 2^64. So the sums of the parts add up to that of the tensor.
-Checkpoints store a hash of these sums: the numbers must never change.
+Checkpoints store a hash of these sums: the numbers must never change. Unsharded tensors use
+`_word_sums`, because for a single column, such as a packed 4-bit weight, these factors are larger
+than the tensor.
 """
 
 from __future__ import annotations
 
 import array
-import functools
-import hashlib
 import math
 import sys
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from typing import Any
 
 from tierkeep._cluster.ranks import group
 from tierkeep._state import _sharded, _types
-from tierkeep._state.torch import _tensors
-from tierkeep._tierkeep import sums_of_words
+from tierkeep._state.torch._word_sums import factor_bytes
 
 # Elements that are summed at a time. Each takes 8 bytes of temporary memory.
 _BLOCK_ELEMENTS = 1 << 22
 # Tensors in one exchange. A value in torch's store can have 8 MiB.
 _BATCH = 128
-# The length of the rows in `of_words`.
-_ROW_BYTES = 1 << 13
 
 
 def is_sharded(tensor: Any) -> bool:
@@ -101,47 +98,6 @@ def add_up(summaries: Any) -> tuple[int, int]:
     return total, zlib.crc32(array.array("i", [bits for _, bits in samples]))
 
 
-def of_words(tensors: Sequence[Any]) -> list[int]:
-    """Another checksum, for tensors that are not sharded: that of their bytes, as rows of words.
-    It waits once for each device.
-
-    The host computes a factor for each coordinate. For a single column, such as a packed 4-bit
-    weight, the factors of `summarize` are larger than the tensor.
-    """
-    totals = [0] * len(tensors)
-    queued: dict[Any, list[tuple[int, Any]]] = {}
-    dense = {}
-    for index, tensor in enumerate(tensors):
-        if not tensor.is_cpu:
-            queued.setdefault(tensor.device, []).extend((index, it) for it in _word_sums(tensor))
-        elif type(tensor) in _types.plain_tensor_types() and tensor.is_contiguous():
-            dense[index] = tensor
-        else:  # One at a time, because it is copied.
-            [totals[index]] = _on_cpu([_tensors.aligned_bytes(tensor, 1)])
-    for index, total in zip(dense, _on_cpu([*dense.values()]), strict=True):
-        totals[index] = total
-    for rows in filter(None, queued.values()):
-        sums = sys.modules["torch"].stack([one for _, one in rows]).tolist()
-        for (index, _), total in zip(rows, sums, strict=True):
-            totals[index] += total
-    return totals
-
-
-def _on_cpu(tensors: list[Any]) -> list[int]:
-    rows = max([_ROW_BYTES, *(tensor.nbytes // _ROW_BYTES for tensor in tensors)])
-    factors = _factor_bytes(0, 0, rows), _factor_bytes(1, 0, _ROW_BYTES // 4)
-    return list(map(sum, sums_of_words(tensors, *factors)))
-
-
-def _word_sums(tensor: Any) -> Iterator[Any]:
-    data = _tensors.aligned_bytes(tensor, 4)
-    end = len(data) - len(data) % _ROW_BYTES
-    if end:
-        yield _sum(data[:end].view(sys.modules["torch"].int32).view(-1, _ROW_BYTES // 4), (0, 0))
-    if end < len(data):
-        yield _sum(data[end:], (0,))
-
-
 def _sum(box: Any, offset: tuple[int, ...]) -> Any:
     torch = sys.modules["torch"]
     # A CPU is faster with blocks that stay in its cache.
@@ -161,14 +117,4 @@ def _sum(box: Any, offset: tuple[int, ...]) -> Any:
 def _factors(dim: int, start: int, count: int) -> Any:
     """The factors for `count` coordinates of a dimension."""
     torch = sys.modules["torch"]
-    return torch.frombuffer(bytearray(_factor_bytes(dim, start, count)), dtype=torch.int64) | 1
-
-
-def _factor_bytes(dim: int, start: int, count: int) -> bytes:
-    pages = range(start // 1024, (start + count - 1) // 1024 + 1)
-    return b"".join(_page(dim, page) for page in pages)[8 * (start % 1024) :][: 8 * count]
-
-
-@functools.lru_cache(maxsize=256)
-def _page(dim: int, page: int) -> bytes:
-    return hashlib.shake_128(f"{dim} {page}".encode()).digest(8 * 1024)
+    return torch.frombuffer(bytearray(factor_bytes(dim, start, count)), dtype=torch.int64) | 1

@@ -41,6 +41,23 @@ def like(live: Any, shape: tuple[int, ...] | None = None) -> Any:
     return sys.modules["numpy"].empty(size, dtype=live.dtype)
 
 
+def host_buffer(nbytes: int, pinned: bool = True) -> Any:
+    """New host memory. If it cannot be pinned, CUDA's copies still work, but block."""
+    torch = sys.modules["torch"]
+    try:
+        return torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=pinned)
+    except RuntimeError:
+        return torch.empty(nbytes, dtype=torch.uint8, device="cpu")
+
+
+def upload(data: bytes, device: Any) -> Any:
+    """`data` on a device. The caller does not wait for the work that the device has queued."""
+    host = host_buffer(len(data), device.type == "cuda")
+    ctypes.memmove(host.data_ptr(), data, len(data))
+    there = sys.modules["torch"].empty(len(data), dtype=host.dtype, device=device)
+    return there.copy_(host, non_blocking=device.type == "cuda")
+
+
 def with_huge_pages(new: Any) -> Any:
     """Asks for huge pages for a new tensor on the CPU, as numpy does for its arrays. Allocating
     small pages takes several times as long as filling them. The kernel may refuse.
@@ -124,7 +141,9 @@ def lacks_storage(live: Any) -> bool:
         return False
     if live.layout != sys.modules["torch"].strided or live.is_nested or not live.numel():
         return False
-    last = sum((size - 1) * stride for size, stride in zip(live.shape, live.stride(), strict=True))
+    last = live.numel() - 1
+    if not live.is_contiguous():
+        last = sum((size - 1) * step for size, step in zip(live.shape, live.stride(), strict=True))
     needed = (live.storage_offset() + last + 1) * live.element_size()
     return bool(live.untyped_storage().nbytes() < needed)
 
@@ -151,7 +170,15 @@ def is_plain(param: Any) -> bool:
 
 def is_dense(tensor: Any) -> bool:
     """Whether `tensor` is a tensor of torch that is neither sparse nor of a subclass."""
-    return type(tensor) in _types.plain_tensor_types() and str(tensor.layout) == "torch.strided"
+    is_plain = type(tensor) in _types.plain_tensor_types()
+    return is_plain and tensor.layout is sys.modules["torch"].strided
+
+
+def has_bytes(tensor: Any) -> bool:
+    """Whether `tensor` is dense, and has its elements in memory that can be read."""
+    return is_dense(tensor) and not (
+        tensor.is_meta or tensor.is_quantized or tensor.is_nested or lacks_storage(tensor)
+    )
 
 
 def empty_like_param(param: Any, dtype: str, shape: tuple[int, ...]) -> Any:
@@ -167,7 +194,8 @@ def aligned_bytes(tensor: Any, alignment: int) -> Any:
     """The elements as one row of bytes, which can be viewed as words of this size."""
     flat = tensor.detach().contiguous().as_strided((tensor.numel(),), (1,))
     data = flat.view(sys.modules["torch"].uint8)
-    return data.clone() if data.storage_offset() % alignment else data
+    is_aligned = not data.storage_offset() % alignment and not data.data_ptr() % alignment
+    return data if is_aligned else data.clone()
 
 
 def version(tensor: Any) -> int:

@@ -22,14 +22,7 @@ from typing import Any, NamedTuple
 
 from tierkeep._state import _encoded, _markers, _tree, _types
 from tierkeep._state._types import is_torch_tensor
-from tierkeep._state.torch import (
-    _base_hash,
-    _column_sums,
-    _modules,
-    _shard_sums,
-    _tensors,
-    _wrappers,
-)
+from tierkeep._state.torch import _base_hash, _modules, _tensors, _word_sums, _wrappers
 from tierkeep._state.torch._base_hash import Identity, Method
 
 logger = logging.getLogger("tierkeep")
@@ -90,7 +83,7 @@ class Trained:
         """The names of those frozen tensors that have changed."""
         changed, as_before = [], {}
         for name, tensor in tensors.items():
-            before, local = self._checksums[name], _local(tensor)
+            before, local = self._checksums[name], local_part(tensor)
             is_written = tensor.requires_grad or _tensors.version(tensor) != self.frozen[name]
             # After a new sharding there is nothing to compare with.
             if is_written or _shapes(tensor) != before.shapes:
@@ -248,7 +241,7 @@ def _is_below(name: str, parents: set[str]) -> bool:
     return bool(name)
 
 
-def _local(tensor: Any) -> Any:
+def local_part(tensor: Any) -> Any:
     """This rank's part of a tensor. None if its memory cannot be read."""
     local = getattr(tensor, "_local_tensor", tensor)
     if local.is_meta or not local.numel():
@@ -272,7 +265,7 @@ def _order(local: Any) -> list[int]:
 
 
 def _checksums(tensors: dict[str, Any]) -> dict[str, _Checksums]:
-    parts = {name: local for name, one in tensors.items() if (local := _local(one)) is not None}
+    parts = {name: local for name, one in tensors.items() if (local := local_part(one)) is not None}
     rows = [(local, _order(local)) for local in parts.values()]
     found = {name: _Checksums(_shapes(tensor), None, [], {}) for name, tensor in tensors.items()}
     for name, (local, order), own in zip(parts, rows, _sums(rows), strict=True):
@@ -304,16 +297,14 @@ def _sums(rows: list[tuple[Any, list[int]]]) -> list[Any]:
     """Sums of the bytes of tensors, each with its dimensions in an order. They show an update
     through `.data`, such as that of a teacher network.
     """
-    torch, on_cpu = sys.modules["torch"], {}
+    dense = {}
     sums: dict[int, Any] = {}
     for index, (local, order) in enumerate(rows):
         if _encoded.is_composite(local):
             leaves = _tree.leaves(_encoded.encode(local))
-            parts = [_local(one) for _, one in leaves if is_torch_tensor(one)]
+            parts = [local_part(one) for _, one in leaves if is_torch_tensor(one)]
             sums[index] = _sums([(one, _order(one)) for one in parts if one is not None])
-        elif local.is_cpu:
-            on_cpu[index] = local.permute(order)
         else:
-            sums[index] = _encoded.bytes_of(torch.cat(_column_sums.parts(local.permute(order))))
-    sums.update(zip(on_cpu, _shard_sums.of_words([*on_cpu.values()]), strict=True))
+            dense[index] = local.permute(order)
+    sums.update(zip(dense, _word_sums.of([*dense.values()]), strict=True))
     return [sums[index] for index in range(len(rows))]

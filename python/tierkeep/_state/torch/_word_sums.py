@@ -1,0 +1,102 @@
+"""A checksum of all bytes of a tensor, which the host and every device compute alike.
+
+It shows a write that torch does not count, as through `.data`, a replica that differs, and a wrong
+copy. The bytes form rows of signed 32-bit words. Each word is multiplied by a pseudo-random odd
+number for its column and by one for its row, and the products are added modulo 2^64. The bytes
+after the last complete row have a second sum, in which each counts as a row.
+
+Checkpoints store a hash of these sums (`_base_hash`): the numbers must never change.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+from tierkeep._state.torch import _sum_kernel, _tensors
+from tierkeep._state.torch._sum_kernel import COLUMNS, ROW_BYTES
+from tierkeep._tierkeep import sums_of_words
+
+#: Rows that torch's operators sum at a time. Each takes 16 KiB of temporary memory.
+_BLOCK_ROWS = 2048
+
+
+class Sums:
+    """The checksums of dense tensors and NumPy arrays as they are now. Waits for no device."""
+
+    def __init__(self, tensors: Sequence[Any]) -> None:
+        self._totals = _on_host(tensors)
+        #: The bytes that devices have to read.
+        self.device_bytes = 0
+        on_devices: dict[Any, list[int]] = {}
+        for index in (index for index, total in enumerate(self._totals) if total is None):
+            tensor = tensors[index]
+            if getattr(tensor, "is_cpu", True):  # One at a time, because it is copied.
+                [self._totals[index]] = _on_host([_contiguous_bytes(tensor)])
+            else:
+                on_devices.setdefault(tensor.device, []).append(index)
+                self.device_bytes += tensor.nbytes
+        self._queued = [
+            (indices, queue([tensors[index] for index in indices]))
+            for indices in on_devices.values()
+        ]
+
+    def totals(self) -> list[Any]:
+        """One number for each tensor. Waits once for each device."""
+        for indices, sums in self._queued:
+            for index, both in zip(indices, sums.tolist(), strict=True):
+                self._totals[index] = sum(both)
+        return self._totals
+
+
+def of(tensors: Sequence[Any]) -> list[int]:
+    """The checksum of each tensor."""
+    return Sums(tensors).totals()
+
+
+def queue(tensors: Sequence[Any]) -> Any:
+    """Queues the two sums of each tensor on the current stream of their common device."""
+    torch, device = sys.modules["torch"], tensors[0].device
+    rows = max(ROW_BYTES, *(tensor.nbytes // ROW_BYTES for tensor in tensors))
+    both = factor_bytes(1, 0, COLUMNS) + factor_bytes(0, 0, rows)
+    factors = _tensors.upload(both, device).view(torch.int64).bitwise_or_(1)
+    sums = torch.zeros(len(tensors), 2, dtype=torch.int64, device=device)
+    if (kernel := _sum_kernel.for_device(device)) is not None:
+        kernel.launch(tensors, factors, sums)
+        return sums
+    of_columns, of_rows = factors[:COLUMNS], factors[COLUMNS:]
+    for index, tensor in enumerate(tensors):
+        data = _tensors.aligned_bytes(tensor, 4)
+        end = len(data) - len(data) % ROW_BYTES
+        for first in range(0, end // ROW_BYTES, _BLOCK_ROWS):
+            block = data[first * ROW_BYTES : min(end, (first + _BLOCK_ROWS) * ROW_BYTES)]
+            each = block.view(torch.int32).view(-1, COLUMNS).mul(of_columns).sum(1)
+            sums[index, 0].add_(each.mul_(of_rows[first : first + len(each)]).sum())
+        if rest := len(data) - end:
+            sums[index, 1].add_(data[end:].mul(of_rows[:rest]).sum())
+    return sums
+
+
+def _on_host(tensors: Sequence[Any]) -> list[int | None]:
+    """None for each tensor that is not contiguous in host memory."""
+    return sums_of_words(tensors, factor_bytes)
+
+
+def _contiguous_bytes(tensor: Any) -> Any:
+    if hasattr(tensor, "detach"):
+        return _tensors.aligned_bytes(tensor, 1)
+    return sys.modules["numpy"].frombuffer(tensor.tobytes(), "uint8")
+
+
+def factor_bytes(dim: int, start: int, count: int) -> bytes:
+    """Eight bytes for each of `count` coordinates of a dimension. The reader sets the last bit."""
+    pages = range(start // 1024, (start + count - 1) // 1024 + 1)
+    return b"".join(_page(dim, page) for page in pages)[8 * (start % 1024) :][: 8 * count]
+
+
+@functools.lru_cache(maxsize=1024)
+def _page(dim: int, page: int) -> bytes:
+    return hashlib.shake_128(f"{dim} {page}".encode()).digest(8 * 1024)
