@@ -7,6 +7,7 @@ import gc
 import logging
 import random
 
+import jax.numpy as jnp
 import numpy as np
 import pytest
 import torch
@@ -14,6 +15,7 @@ from processes import ended, start
 from same import same
 
 import tierkeep
+from tierkeep._run import _last_step
 from tierkeep._run._policy import chosen_every
 
 pytestmark = pytest.mark.usefixtures("default_schedule")
@@ -21,7 +23,7 @@ pytestmark = pytest.mark.usefixtures("default_schedule")
 
 def new_state():
     torch.manual_seed(0)
-    model = torch.nn.Sequential(torch.nn.Linear(3, 4), torch.nn.BatchNorm1d(4))
+    model = torch.nn.Sequential(torch.nn.Linear(3, 40), torch.nn.BatchNorm1d(40))
     return {"model": model, "optim": torch.optim.AdamW(model.parameters())}
 
 
@@ -51,6 +53,25 @@ def swap_in_an_average(state):
         parameter.data.mul_(0.5)
 
 
+def swap_out_and_back(state):
+    own = copy.deepcopy(state["model"].state_dict())
+    swap_in_an_average(state)
+    state["model"].load_state_dict(own)
+
+
+def edit_one_value(tensors):
+    values = random.choice([one for one in tensors if one.numel() > 32]).data.view(-1)
+    values[random.randrange(32, len(values))] += 1
+
+
+def moments(state):
+    return [one for row in state["optim"].state.values() for one in row.values()]
+
+
+def replace_a_weight(state):
+    state["model"][0].bias = torch.nn.Parameter(torch.zeros(40))
+
+
 def evaluate(state):
     with torch.no_grad():
         state["model"].eval()(torch.ones(2, 3))
@@ -61,6 +82,11 @@ ENDINGS = {
     "nothing": (lambda state: None, True),
     "an evaluation": (evaluate, True),
     "averaged weights": (swap_in_an_average, False),
+    "swapped out and back": (swap_out_and_back, True),
+    "one weight": (lambda state: edit_one_value(state["model"].parameters()), False),
+    "one statistic": (lambda state: edit_one_value(state["model"].buffers()), False),
+    "one moment": (lambda state: edit_one_value(moments(state)), False),
+    "a new parameter": (replace_a_weight, False),
     "other weights": (lambda state: state["model"].load_state_dict(FIRST), False),
     "a cast": (lambda state: state["model"].bfloat16(), False),
     "freed moments": (lambda state: state["optim"].state.clear(), False),
@@ -94,6 +120,32 @@ def test_longer_run_equals_a_plain_script_whatever_followed_the_loop(run, caplog
         if step > resumed:
             train(state, step)
     assert same(state["model"].state_dict(), plain["model"].state_dict())
+
+
+@pytest.mark.parametrize("library", ["numpy", "jax"])
+@pytest.mark.parametrize("changes", [False, True])
+def test_last_step_is_not_resumed_after_a_change_to_any_array(run, library, changes):
+    make = np.array if library == "numpy" else jnp.array
+    state = {"arrays": [make(np.zeros((9, 9)).T) for _ in range(40)]}
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore(state)
+        last = next(step for step in range(1, 100_000) if not ckpt.step(step, state) and step > 3)
+        if changes:
+            state["arrays"][random.randrange(40)] += np.arange(81).reshape(9, 9) == 70
+    with tierkeep.Checkpointer(run) as ckpt:
+        assert (ckpt.restore(state).step < last) is changes
+    assert not np.any(state["arrays"])
+
+
+def test_last_step_without_time_for_its_sums_is_saved_but_not_resumed(run, caplog, monkeypatch):
+    monkeypatch.setattr(_last_step, "_SUMS_SECONDS", -1e9)
+    with tierkeep.Checkpointer(run) as ckpt:
+        last = train_until_unsaved(ckpt, state := new_state())
+        while ckpt.step(last := last + 1, state):
+            pass
+    assert "too large for tierkeep to check" in caplog.text
+    assert tierkeep.latest_step(run) == last
+    assert tierkeep.Checkpointer(run).restore(new_state()).step < last
 
 
 def test_last_step_has_its_own_random_numbers_after_an_evaluation(run):

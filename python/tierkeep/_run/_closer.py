@@ -136,7 +136,12 @@ class Closer:
         unsaved, restorer = self._schedule.unsaved, self._restorer
         if not unsaved.is_pending():
             return None
-        if not unsaved.is_unchanged():
+        if not unsaved.has_sums():
+            why = (
+                "the state is too large for tierkeep to check whether it has changed after step %d"
+            )
+            advice = "call save(step, state) after the loop"
+        elif not unsaved.is_unchanged():
             why = "the script has changed the weights or the optimizer after step %d"
             advice = "call save(step, state) before you change them"
         else:

@@ -4,15 +4,19 @@ Such a script does not say which step is its last, so a clean close saves the ne
 
 # Invariants
 
-- The run resumes from that step only if the weights are still those of the step, and no gradients
-  wait for an update. Otherwise it is saved like the step in which a loop was left (`_left_step`).
+- The run resumes from that step only if sums prove that the tensors are still those of the step,
+  and no gradients wait for an update. Otherwise it is saved like the step in which a loop was left
+  (`_left_step`).
+- The sums end for good when they have taken too much of the job's time.
 - It has the global random numbers of that step, whatever an evaluation has drawn since.
 - No rank waits for another one, because a rank may have saved the step itself.
 """
 
 from __future__ import annotations
 
+import contextlib
 import threading
+import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
@@ -23,14 +27,21 @@ from tierkeep._run._restorer import Restorer
 from tierkeep._state import _rng
 from tierkeep._state._witnesses import Look, Witnesses
 
+# The sums may take these seconds plus this share of the job's time. A step of a dense model takes
+# far longer than its sums. One that touches a few rows of a large table or buffer does not.
+_SUMS_SECONDS, _SUMS_SHARE = 10.0, 0.1
+# The host does not see a device's time, so it assumes this speed.
+_DEVICE_BYTES_A_SECOND = 1e12
+
 
 class _Unsaved(NamedTuple):
     step: int
     to_save: Callable[[], Any]
     metrics: Mapping[str, float | None] | None
     watched: Any
-    look: Look
-    progress: list[int]
+    #: None if the step has no sums.
+    look: Look | None
+    updates: int
     rng: dict[str, Any]
     thread: int
 
@@ -40,30 +51,35 @@ class LastStep:
 
     def __init__(self, restorer: Restorer) -> None:
         self._restorer = restorer
-        self._witnesses: Witnesses | None = None
+        self._witnesses = Witnesses()
+        self._opened_at, self._spent_s = time.monotonic(), 0.0
+        self._has_time = True
         self._unsaved: _Unsaved | None = None
 
     def note(
         self, to_save: Callable[[], Any], metrics: Mapping[str, float | None] | None, watched: Any
     ) -> None:
         """`watched` is a state that has the weights of what `to_save` returns."""
-        self._witnesses = self._witnesses or Witnesses(watched)
-        step, look = self._restorer.newest_step, self._witnesses.look(watched)
+        restorer, look = self._restorer, None
+        if self._has_time:
+            begun = time.monotonic()
+            look = self._look(watched)
+            now, device_bytes = time.monotonic(), look.sums.device_bytes if look else 0
+            self._spent_s += now - begun + device_bytes / _DEVICE_BYTES_A_SECOND
+            self._has_time = self._spent_s < _SUMS_SECONDS + _SUMS_SHARE * (now - self._opened_at)
+        step, updates = restorer.newest_step, restorer.gradients.updates()
         rng, thread = _rng.imported_states(), threading.get_ident()
-        self._unsaved = _Unsaved(
-            step, to_save, metrics, watched, look, self._progress(), rng, thread
-        )
+        self._unsaved = _Unsaved(step, to_save, metrics, watched, look, updates, rng, thread)
 
-    def _progress(self) -> list[int]:
-        """Changes if an optimizer steps, or loses its moments."""
+    def _look(self, watched: Any) -> Look | None:
         gradients = self._restorer.gradients
-        states = (vars(one).get("state") for one in gradients.optimizers)
-        have_moments = (isinstance(one, dict) and any(one.values()) for one in states)
-        return [gradients.updates(), *have_moments]
+        with contextlib.suppress(RuntimeError):
+            return self._witnesses.look([watched, gradients.modules, gradients.optimizers])
+        return None
 
     def forget(self) -> None:
         """After a save, or before a restore."""
-        self._unsaved = self._witnesses = None
+        self._unsaved = None
 
     def is_pending(self) -> bool:
         unsaved, restorer = self._unsaved, self._restorer
@@ -74,13 +90,18 @@ class LastStep:
         """Whether the caller is the thread that trains, so that no step is under way."""
         return self._unsaved is not None and self._unsaved.thread == threading.get_ident()
 
+    def has_sums(self) -> bool:
+        """Whether `is_unchanged` can be true for the pending step."""
+        return self._unsaved is not None and self._unsaved.look is not None
+
     def is_unchanged(self) -> bool:
-        """Whether the weights are still those of the pending step."""
-        unsaved, witnesses = self._unsaved, self._witnesses
+        """Whether the tensors are proved to be those of the pending step."""
+        unsaved = self._unsaved
         assert unsaved is not None
-        assert witnesses is not None
-        has_trained = self._progress() != unsaved.progress
-        return not has_trained and unsaved.look.is_same(witnesses.look(unsaved.watched))
+        if unsaved.look is None or self._restorer.gradients.updates() != unsaved.updates:
+            return False
+        now = self._look(unsaved.watched)
+        return now is not None and unsaved.look.is_same(now)
 
     def random_numbers(self) -> AbstractContextManager[None]:
         """For the save of the pending step."""
