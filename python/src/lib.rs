@@ -45,7 +45,7 @@ mod _tierkeep {
     #[pymodule_export]
     use super::{
         command::command,
-        compare::{are_disjoint, differing_tensors, plain_span},
+        compare::{are_disjoint, differing_tensors, match_plain},
         envelope::{KeyPair, encrypt},
         errors::{repeat_notice, rollback_step, spell_go_back},
         events::Events,

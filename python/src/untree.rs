@@ -43,6 +43,7 @@ struct Marks<'a, 'py> {
     module: Bound<'py, PyModule>,
     tensor_class: Bound<'py, PyType>,
     mapping_class: Bound<'py, PyType>,
+    scalar_class: Bound<'py, PyType>,
     packed: &'a [Unpacked],
     home: Home<'a>,
     headroom: RefCell<Headroom>,
@@ -74,7 +75,7 @@ fn damaged(py: Python<'_>, why: String) -> PyErr {
     exception(py, &tierkeep::Error::Damaged { file: "the saved state".into(), why })
 }
 
-fn markers(py: Python<'_>) -> PyResult<&Bound<'_, PyModule>> {
+pub(crate) fn markers(py: Python<'_>) -> PyResult<&Bound<'_, PyModule>> {
     let import = || Ok::<_, PyErr>(PyModule::import(py, "tierkeep._state._markers")?.unbind());
     Ok(MARKS.get_or_try_init(py, import)?.bind(py))
 }
@@ -82,9 +83,22 @@ fn markers(py: Python<'_>) -> PyResult<&Bound<'_, PyModule>> {
 /// A marker whose fields the caller sets, which is faster than its `__init__`.
 fn empty_marker<'py>(class: &Bound<'py, PyType>) -> PyResult<Bound<'py, PyAny>> {
     // SAFETY: this is how `object.__new__` creates an instance of a Python class with slots.
-    unsafe {
+    let marker = unsafe {
         Bound::from_owned_ptr_or_err(class.py(), ffi::PyType_GenericAlloc(class.as_type_ptr(), 0))
+    };
+    marker.map(untracked)
+}
+
+/// Hides a part of a tree from Python's collector of cycles. A tree has none, and searching a large one
+/// takes as long as making it.
+fn untracked<T>(object: Bound<'_, T>) -> Bound<'_, T> {
+    // SAFETY: the object is alive, and the second call is for objects that the collector knows.
+    unsafe {
+        if ffi::PyObject_GC_IsTracked(object.as_ptr()) != 0 {
+            ffi::PyObject_GC_UnTrack(object.as_ptr().cast());
+        }
     }
+    object
 }
 
 impl<'a, 'py> Marks<'a, 'py> {
@@ -92,9 +106,11 @@ impl<'a, 'py> Marks<'a, 'py> {
         let module = markers(py)?.clone();
         let tensor_class = module.getattr("Tensor")?.cast_into()?;
         let mapping_class = module.getattr("Mapping")?.cast_into()?;
+        let scalar_class = module.getattr("NumpyScalar")?.cast_into()?;
         Ok(Self {
             py,
             module,
+            scalar_class,
             tensor_class,
             mapping_class,
             packed,
@@ -162,7 +178,10 @@ impl<'a, 'py> Marks<'a, 'py> {
             }
             Value::Enum { type_name, name } => self.mark(intern!(py, "Enum"), (type_name, name))?,
             Value::NumpyScalar { dtype, bytes } => {
-                self.mark(intern!(py, "NumpyScalar"), (dtype, PyBytes::new(py, bytes)))?
+                let marker = empty_marker(&self.scalar_class)?;
+                marker.setattr(intern!(py, "dtype"), dtype)?;
+                marker.setattr(intern!(py, "data"), PyBytes::new(py, bytes))?;
+                marker
             }
             Value::TorchDtype(name) => self.mark(intern!(py, "TorchDtype"), (name,))?,
             Value::TorchSize(dims) => {
@@ -228,11 +247,11 @@ impl<'a, 'py> Marks<'a, 'py> {
         };
         while let (Some(key), Some(value)) = (items.next(), items.next()) {
             self.reserve(0)?;
-            list.append((key?, value?))?;
+            list.append(untracked((key?, value?).into_pyobject(py)?))?;
         }
         let marker = empty_marker(&self.mapping_class)?;
         marker.setattr(intern!(py, "kind"), kind)?;
-        marker.setattr(intern!(py, "entries"), list)?;
+        marker.setattr(intern!(py, "entries"), untracked(list))?;
         marker.setattr(intern!(py, "factory"), factory)?;
         Ok(marker)
     }

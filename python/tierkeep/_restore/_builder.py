@@ -235,12 +235,13 @@ class Builder:
         left out, unless `live` has its key or the mapping itself comes from another rank.
         """
         rows = []
-        for mark, value in saved.entries:
+        for row in saved.entries:
+            mark, value = row
             if mark == _markers.SCRIPT and _gaps.is_gap(value):
                 continue
             key = mark if type(mark) is str else self.hashable(mark, keys)
-            if not isinstance(value, _markers.Foreign):
-                rows.append((key, value))
+            if type(value) is not _markers.Foreign:
+                rows.append(row if key is mark else (key, value))
             elif value.inner or key in live:
                 rows.append((key, self.foreign(value, (*keys, key))))
         if len(dict(rows)) != len(rows):

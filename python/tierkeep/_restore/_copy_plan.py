@@ -19,7 +19,7 @@ from tierkeep._restore._loads import Loads
 from tierkeep._state import _encoded, _jax, _markers, _sharded, _subclasses, _types
 from tierkeep._state._paths import Exclude, Keys, place
 from tierkeep._state.torch import _tensors
-from tierkeep._tierkeep import Found, are_disjoint, describe, plain_span
+from tierkeep._tierkeep import Found, are_disjoint, describe, match_plain
 from tierkeep.errors import InvalidError, MismatchError
 
 
@@ -139,18 +139,7 @@ class CopyPlan:
         """
         if self._is_first or self.grow or not self._builder.has_shortcut:
             return rows
-        table, targets, spans, rest = self._builder.table, self.targets, self._spans, []
-        for row in rows:
-            key, saved = row
-            if type(saved) is _markers.Tensor and saved.rank is None:
-                name, tensor = saved.name, live.get(key)
-                if name[-1:] != "#" and name not in targets:
-                    span = plain_span(tensor, table.get(name))
-                    if span is not None:
-                        targets[name], spans[name] = tensor, (span, True)
-                        continue
-            rest.append(row)
-        return rest
+        return match_plain(rows, live, self._builder.table, self.targets, self._spans)
 
     def replaces_empty(self, saved: _markers.Tensor, live: Any, keys: Keys) -> bool:
         """Whether `live` has no elements and `saved` has some, of the same dtype. An example is a
