@@ -67,6 +67,7 @@ nav:
       - Agents: docs/clusters/agent.md
       - Kubernetes: docs/clusters/kubernetes.md
       - Sizing: docs/sizing.md
+      - Large nodes: docs/clusters/large-nodes.md
       - Monitoring: docs/clusters/monitoring.md
       - Recovery: docs/clusters/recovery.md
       - Security: docs/clusters/security.md
