@@ -96,7 +96,8 @@ nav:
       - Command line: docs/reference/command.md
       - JSON output: docs/reference/json.md
       - Folder layouts: docs/reference/layouts.md
-      - Agent settings and metrics: docs/reference/agent-settings.md
+      - Agent settings: docs/reference/agent-settings.md
+      - Agent metrics: docs/reference/metrics.md
       - Helm chart: charts/tierkeep/README.md
       - What is supported: docs/reference/support.md
       - Data loaders: docs/reference/loaders.md

@@ -19,6 +19,33 @@ MEMBER = re.compile(
     rf"{DOC}{ATTRIBUTES}    (?:pub\(crate\) )?(?P<name>\w+)(?:: |\()(?P<type>.*),\n"
 )
 
+#: A setting of the agent, with its key and its environment variable.
+AGENT_SETTING = re.compile(r'^    (\w+): "(\w+)", ".*";', re.M)
+FOLDER_GUIDE = "[Protect a trainer's folder](../guides/folder.md)"
+#: The flags that another page describes, by the sentence that leads there.
+ELSEWHERE = {
+    "tierkeep run": {
+        "As for the [settings](settings.md) with the same names. `--keep-hours` sets "
+        "`object_keep_hours`. You cannot use `--every`, `--every-minutes`, `--apply-changes` or "
+        "`--allow-pickle` with `--folder`": (
+            "disk accept-older apply-changes allow-pickle every every-minutes keep-last keep-every "
+            "keep-hours keep-best metric mode disk-every object-every object-every-minutes "
+            "object-keep-last object-keep-every"
+        ),
+        f"See {FOLDER_GUIDE}": "folder one-writer replicator",
+        "See [Folder layouts](layouts.md)": "steps done latest include",
+        "See [End a job that hangs](../guides/failures.md#end-a-job-that-hangs)": "hang-after",
+        "See [Go back to an older step](../start/runs.md#go-back-to-an-older-step)": "rollback-to",
+    },
+}
+#: The first words of the paragraphs that only `--help` shows, because another page has their facts.
+REPEATED = {
+    "tierkeep run": ("With --folder, your command", "If the job has several"),
+    "tierkeep rm": ("If this node has an agent",),
+    "tierkeep agent": ("The agent reads its settings",),
+    "tierkeep rehearse": ("tierkeep runs your script", "The checkpoints go to"),
+}
+
 
 class Option(NamedTuple):
     usage: str
@@ -28,6 +55,10 @@ class Option(NamedTuple):
     @property
     def is_flag(self) -> bool:
         return re.match(r"--\w", self.usage) is not None
+
+    @property
+    def name(self) -> str:
+        return self.usage.split()[0].removeprefix("--")
 
 
 class Command(NamedTuple):
@@ -132,23 +163,56 @@ def escaped(text: str) -> str:
     return re.sub(r"(`.*?`)|(\*)|<", lambda m: m[1] or (f"\\{m[2]}" if m[2] else "&lt;"), text)
 
 
+def agent_variables() -> dict[str, str]:
+    """The variable of each key of the agent's configuration file."""
+    return dict(AGENT_SETTING.findall((SOURCE / "cli" / "agent.rs").read_text()))
+
+
+def agent_settings() -> str:
+    variables = agent_variables()
+    [agent] = [command for command in commands() if command.name == "tierkeep agent"]
+    rows = [
+        "| Key | Description |",
+        "|---|---|",
+        "| `ram_dir` | The directory for checkpoints in RAM [default: /dev/shm/tierkeep-{uid}] |",
+    ]
+    for it in agent.options:
+        key = it.name.replace("-", "_")
+        if key in variables:
+            mark = " †" * variables[key].startswith("TIERKEEP_AGENT_")
+            text = re.sub(r"--([a-z-]+)", lambda flag: f"`{flag[1].replace('-', '_')}`", it.help)
+            rows.append(f"| `{key}`{mark} | {' '.join(escaped(text).split())} |")
+    return "\n".join(rows)
+
+
 def markdown() -> str:
     parts = []
     first_user: dict[Option, str] = {}
     for command in commands():
         items = []
         shared: dict[str, list[str]] = {}
+        links = ELSEWHERE.get(command.name, {})
+        elsewhere = {name: link for link, names in links.items() for name in names.split()}
         for it in command.options:
             owner = first_user.setdefault(it, command.name)
-            if it.is_flag and owner != command.name:
-                shared.setdefault(owner, []).append(f"`{it.usage}`")
+            if command.name == "tierkeep agent" and it.name.replace("-", "_") in agent_variables():
+                continue
+            if it.help == "The run's folder or bucket URL":  # `tierkeep` itself explains RUN.
+                continue
+            if it.name in elsewhere:
+                shared.setdefault(elsewhere[it.name], []).append(f"`{it.usage}`")
+            elif it.is_flag and owner != command.name:
+                link = f"As for [`{owner}`](#{owner.replace(' ', '-')})"
+                shared.setdefault(link, []).append(f"`{it.usage}`")
             else:
                 items.append(f"- `{it.usage}`: {' '.join(escaped(it.help).split())}")
-        for owner, flags in shared.items():
-            items.append(f"- {', '.join(flags)}: As for [`{owner}`](#{owner.replace(' ', '-')})")
+        items += [f"- {', '.join(flags)}: {link}" for link, flags in shared.items()]
+        if command.name == "tierkeep agent":
+            items.append("- Each of [the agent's settings](agent-settings.md) also has a flag.")
+        skipped = REPEATED.get(command.name, ())
         parts += [
             f"## {command.name}",
-            escaped(command.about),
+            *(escaped(it) for it in command.about.split("\n\n") if not it.startswith(skipped)),
             f"```text\n{command.usage}\n```",
         ]
         parts.append("\n".join(items))

@@ -9,6 +9,7 @@ import ast
 import re
 import textwrap
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 
 SOURCE = Path(__file__).parents[2] / "python"
@@ -62,6 +63,7 @@ INTEGRATIONS = {
     "fsspec": ("FileSystem",),
 }
 SETTINGS = Path(__file__).parents[1] / "reference" / "settings.md"
+NEVER_SKIPS = 'The `Checkpointer` option `busy="skip"`'
 #: The first words of the paragraphs and examples that only `help()` shows, because another page
 #: has their facts.
 REPEATED = {
@@ -73,6 +75,7 @@ REPEATED = {
         "The state is everything",
         "With `ranks=[0, 4]`",
         "The method `loop` restores",
+        "Only one job at a time",
     ),
     "loop": ("for step", "At the end of each", "When the job receives", "If you leave the loop"),
     "restore": (
@@ -80,6 +83,7 @@ REPEATED = {
         "If the run has no checkpoint and",
         "`init_from` normally",
         "Remove `include`",
+        "If the source fills a model only",
     ),
     "step": ("In a single-process job", "A checkpoint contains no"),
     "save": (
@@ -93,12 +97,14 @@ REPEATED = {
         "In the middle of gradient",
         "The ranks exchange",
         "The first call of",
+        "That delay lets",
+        "The ranks are sure to stop",
     ),
     "tierkeep.Save": ("A new checkpoint is at first",),
     "tierkeep.Rng": ("If you resume with more",),
     "tierkeep.attach": ("import orbax", "The manager still writes"),
     "tierkeep.load": ("`load` takes no lock",),
-    "tierkeep.remove": ("If a run in a bucket may",),
+    "tierkeep.remove": ("If a run in a bucket may", "`remove` deletes all"),
     "stopped": ("`train` returns normally", "`fit` returns normally"),
     "tierkeep.transformers.CheckpointCallback": (
         "If all ranks have the same model",
@@ -109,8 +115,10 @@ REPEATED = {
         "If you pass `keep_best`",
         "If you set the Trainer's `load_best",
     ),
+    "newest": ("The Trainer may also have",),
     "tierkeep.lightning.CheckpointCallback": (
         "trainer = ",
+        "Gradients are not saved",
         "The saved state consists",
         "The training loaders return",
         "If you pass `keep_best`",
@@ -119,12 +127,46 @@ REPEATED = {
         "If you start a finished job",
         "After SIGTERM",
     ),
+    "tierkeep.lightning.CheckpointIO": (NEVER_SKIPS,),
     "tierkeep.accelerate.Keeper": ("If all ranks have the same model",),
     "tierkeep.torch.training_state": ("state = ", "You can switch", "With pipeline parallelism"),
     "tierkeep.torch.StorageWriter": ("writer = ", "If the path names the step"),
     "tierkeep.torch.StorageReader": ("reader = ", "To read data that is stored"),
     "tierkeep.deepspeed.CheckpointEngine": ("The checkpoints of all tags", "If the checkpoint con"),
-    "tierkeep.orbax.Handler": ("ocp.CheckpointManager(",),
+    "tierkeep.orbax.Handler": ("ocp.CheckpointManager(", NEVER_SKIPS),
+    "tierkeep.torch_checkpointing.configured": (NEVER_SKIPS, "All checkpoints stay"),
+}
+AS_SETTINGS = "These mean the same as in [Settings](settings.md)."
+AS_COMMON = "See [the common arguments](../integrations.md#common-arguments)."
+#: The arguments that another page or function describes, by the sentence that leads there.
+ELSEWHERE = {
+    "restore": {
+        "See [Go back to an older step](../start/runs.md#go-back-to-an-older-step).": "rollback_to",
+        AS_SETTINGS: "accept_older apply_changes",
+    },
+    "tierkeep.load": {
+        "These mean the same as for [`Checkpointer`](#tierkeepcheckpointer).": (
+            "destination ram_dir allow_pickle threads storage_options"
+        ),
+        "This means the same as in [`restore`](#checkpointerrestore).": "attempt",
+    },
+    "tierkeep.remove": {
+        "These mean the same as for [`Checkpointer`](#tierkeepcheckpointer).": (
+            "destination ram_dir storage_options"
+        ),
+        "These mean the same as the flags of [`tierkeep rm`](command.md#tierkeep-rm).": (
+            "dry_run force"
+        ),
+    },
+    "tierkeep.torch.StorageWriter": {AS_COMMON: "level timeout_s"},
+    "tierkeep.transformers.CheckpointCallback": {AS_COMMON: "trainable_only"},
+    "tierkeep.accelerate.Keeper": {AS_COMMON: "trainable_only"},
+    "tierkeep.lightning.CheckpointCallback": {AS_COMMON: "destination trainable_only"},
+    "tierkeep.lightning.CheckpointIO": {AS_COMMON: "level timeout_s"},
+    "tierkeep.deepspeed.CheckpointEngine": {AS_COMMON: "destination level timeout_s"},
+    "tierkeep.torch_checkpointing.configured": {
+        f"Besides any setting, you can pass `level`. {AS_COMMON}": "options"
+    },
 }
 #: The sections of a docstring that have one `name: text` entry for each item, and their titles.
 LISTS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
@@ -219,8 +261,11 @@ def describe(definition: Definition, name: str) -> Iterator[str]:
     # Users construct only the classes that document their arguments.
     elif "Args:" in (ast.get_docstring(definition) or ""):
         [constructor] = [node for node in methods(definition) if node.name == "__init__"]
-        yield code(signature(constructor, name).removesuffix(" -> None"))
-    yield from paragraphs(definition, skipped=REPEATED.get(name, ()))
+        if name == "tierkeep.Checkpointer":  # The settings page lists its keyword arguments.
+            yield code(f"{name}({next(islice(parameters(constructor.args), 1, 2))}, *, ...)")
+        else:
+            yield code(signature(constructor, name).removesuffix(" -> None"))
+    yield from paragraphs(definition, name)
 
 
 def signature(function: ast.FunctionDef, name: str) -> str:
@@ -252,12 +297,12 @@ def parameter(argument: ast.arg, default: ast.expr | None) -> str:
     return ast.unparse(argument) + (f" = {ast.unparse(default)}" if default else "")
 
 
-def paragraphs(definition: Definition, skipped: tuple[str, ...] = ()) -> Iterator[str]:
+def paragraphs(definition: Definition, name: str = "") -> Iterator[str]:
     """A docstring in Google's style, as Markdown."""
     # An empty line between two indented lines does not end their example or list.
     blocks = re.findall(r"(?m)^ .*(?:\n+ .*)*|^\S.*(?:\n.+)*", ast.get_docstring(definition) or "")
     for block in blocks:
-        if block.lstrip().startswith(skipped):
+        if block.lstrip().startswith(REPEATED.get(name, ())):
             continue
         title, _, body = block.partition("\n")
         # A section's title may have a remark, as in "Raises (at `fit`):".
@@ -269,8 +314,9 @@ def paragraphs(definition: Definition, skipped: tuple[str, ...] = ()) -> Iterato
                 continue
             yield f"**{LISTS[section[1]]}**{section[2] or ''}"
             if is_settings and not section[2]:
-                yield "[Settings](settings.md) describes the arguments that are not listed here."
-            yield "\n".join(map(list_item, entries))
+                yield "[Settings](settings.md) describes all keyword arguments."
+            links = ELSEWHERE.get(name, {}) if section[1] == "Args" else {}
+            yield "\n".join(list_items(entries, links))
         elif title == "Returns:":
             yield "**Returns**"
             yield escaped(textwrap.dedent(body))
@@ -285,7 +331,16 @@ def is_in_settings(entry: str) -> bool:
     """Whether the settings page has a row for each argument that this entry describes."""
     rows = re.findall(r"^\| (`[^|]*)\|", SETTINGS.read_text(), re.M)
     described = {name for row in rows for name in re.findall(r"`(\w+)`", row)}
+    described.add("timeouts_s")  # It has a table of its own.
     return described >= set(entry.partition(":")[0].split(", "))
+
+
+def list_items(entries: list[str], links: dict[str, str]) -> Iterator[str]:
+    """The entries, and then one item for each of the `links` to entries that are left out."""
+    linked = " ".join(links.values()).split()
+    yield from (list_item(it) for it in entries if it.partition(":")[0] not in linked)
+    for link, names in links.items():
+        yield list_item(f"{', '.join(names.split())}: {link}")
 
 
 def list_item(entry: str) -> str:

@@ -12,6 +12,7 @@ FOLDER = Path(__file__).parents[1] / "reference"
 MARKER = "<!-- Do not edit below this line: `make references` generates it from the source. -->"
 GENERATORS = {
     "command.md": command_reference.markdown,
+    "agent-settings.md": command_reference.agent_settings,
     "python.md": python_reference.api,
     "exceptions.md": python_reference.exceptions,
     **{

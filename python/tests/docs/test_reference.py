@@ -49,6 +49,33 @@ def test_every_integration_has_a_reference_page() -> None:
     assert pages == modules - {"errors", "progress", "py"}
 
 
+def test_every_flag_is_on_a_reference_page() -> None:
+    commands = runpy.run_path(str(DOCS / "site" / "command_reference.py"))["commands"]()
+    page = (DOCS / "reference" / "command.md").read_text()
+    sections = dict(re.findall(r"^## (.+?)\n(.*?)(?=^## |\Z)", page, re.M | re.S))
+    keys = re.findall(r"^\| `(\w+)`", (DOCS / "reference" / "agent-settings.md").read_text(), re.M)
+    for command in commands:
+        listed = set(re.findall(r"`--([a-z-]+)", sections[command.name]))
+        if command.name == "tierkeep agent":
+            listed.update(key.replace("_", "-") for key in keys)
+        assert {it.name for it in command.options if it.is_flag} <= listed, command.name
+
+
+def test_links_replace_only_arguments_that_exist() -> None:
+    commands = runpy.run_path(str(DOCS / "site" / "command_reference.py"))
+    flags = {one.name: {it.name for it in one.options} for one in commands["commands"]()}
+    for name, links in commands["ELSEWHERE"].items():
+        assert set(" ".join(links.values()).split()) <= flags[name], name
+
+    python = runpy.run_path(str(DOCS / "site" / "python_reference.py"))
+    for name, links in python["ELSEWHERE"].items():
+        definition = python["find"](name if "." in name else "tierkeep.Checkpointer")
+        method = "__init__" if "." in name else name
+        found = [it for it in python["methods"](definition) if it.name == method] or [definition]
+        arguments = re.findall(r"^\**(\w+)", "\n".join(python["parameters"](found[0].args)), re.M)
+        assert set(" ".join(links.values()).split()) <= set(arguments), name
+
+
 @pytest.mark.slow
 def test_generated_references_are_current(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(DOCS / "site")

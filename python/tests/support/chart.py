@@ -189,22 +189,22 @@ def _cells(page: str, head: str) -> list[str]:
     cells = []
     for table in re.findall(rf"^\| {head}.*\n\|[-|]+\n((?:\|.*\n)+)", page, re.M):
         cells += [row.split("|")[1] for row in table.splitlines()]
-    assert cells, f"agent-settings.md has no table that begins with {head}"
+    assert cells, f"the page has no table that begins with {head}"
     return cells
 
 
 @functools.cache
-def agent_page() -> str:
-    return (ROOT / "docs" / "reference" / "agent-settings.md").read_text()
+def reference(page: str) -> str:
+    return (ROOT / "docs" / "reference" / page).read_text()
 
 
 def known_settings() -> set[str]:
-    cells = _cells(agent_page(), r"key \(TOML\)")
+    cells = _cells(reference("agent-settings.md"), "Key")
     return {key for cell in cells for key in re.findall(r"`([a-z_]+)`", cell)}
 
 
 def known_metrics() -> set[str]:
-    cells = _cells(agent_page(), "metric")
+    cells = _cells(reference("metrics.md"), "metric")
     return {f"tierkeep_{name}" for cell in cells for name in re.findall(r"`([a-z_]+)`", cell)}
 
 
