@@ -40,7 +40,7 @@ ELSEWHERE = {
 }
 #: The first words of the paragraphs that only `--help` shows, because another page has their facts.
 REPEATED = {
-    "tierkeep run": ("With --folder, your command", "If the job has several"),
+    "tierkeep run": ("If the job has several",),
     "tierkeep rm": ("If this node has an agent",),
     "tierkeep agent": ("The agent reads its settings",),
     "tierkeep rehearse": ("tierkeep runs your script", "The checkpoints go to"),
@@ -206,7 +206,9 @@ def markdown() -> str:
                 shared.setdefault(link, []).append(f"`{it.usage}`")
             else:
                 items.append(f"- `{it.usage}`: {' '.join(escaped(it.help).split())}")
-        items += [f"- {', '.join(flags)}: {link}" for link, flags in shared.items()]
+        linked = [f"- {', '.join(flags)}: {link}" for link, flags in shared.items()]
+        # The flags that have a guide come first, because most users look for those.
+        items = [*linked, *items] if links else [*items, *linked]
         if command.name == "tierkeep agent":
             items.append("- Each of [the agent's settings](agent-settings.md) also has a flag.")
         skipped = REPEATED.get(command.name, ())
