@@ -519,6 +519,20 @@ def test_loop_overlaps_without_a_guard_and_publishes_no_changed_tensor(run, cuda
         assert torch.equal(tierkeep.load(run, info.step)["model"]["weight"], weights[info.step])
 
 
+@pytest.mark.usefixtures("unchecked")
+def test_loop_does_not_risk_a_kept_step_on_an_overlap(run, cuda):
+    model = torch.nn.Linear(256, 256, bias=False, device="cuda")
+    state = {"model": model, "optimizer": torch.optim.SGD(model.parameters())}
+    with tierkeep.Checkpointer(run, capture="overlap", every=2, keep_every=2) as ckpt:
+        loop = iter(ckpt.loop(state, 5))
+        for _ in range(5):
+            with cuda.busy():
+                next(loop)
+                model.weight.data[77, 123] += 1  # As an Embedding with `max_norm` does.
+        assert next(loop, None) is None
+    assert [info.step for info in tierkeep.steps(run)] == [2, 4, 5]
+
+
 @pytest.mark.parametrize("then", ["nothing", "step", "new data"])
 @pytest.mark.usefixtures("unchecked")
 def test_background_save_queues_only_a_few_gpu_copies_at_a_time(

@@ -114,6 +114,26 @@ def test_loop_stores_one_copy_after_rank_0_has_evaluated_alone(run):
 
 
 @pytest.mark.slow
+def test_overlapped_saves_store_one_copy(run):
+    script = """
+        job, seen = Job(), {}
+        with tierkeep.Checkpointer(run, capture="overlap", keep_last=9) as ckpt:
+            for step in ckpt.loop(job.state, 4):
+                job.train(step)
+                ckpt.wait_all("disk")
+                seen[step] = fingerprint(job.state)
+            assert ckpt._saver.guarded.live()
+        dist.barrier()
+        for step in seen:
+            restored = Job()
+            tierkeep.Checkpointer(run).restore(restored.state, step=step, read_only=True)
+            assert fingerprint(restored.state) == seen[step]
+    """
+    on_ranks(2, script, run)
+    assert [copies(run, step) for step in range(1, 5)] == [1] * 4
+
+
+@pytest.mark.slow
 def test_no_rank_waits_for_one_that_has_stopped_comparing(run):
     script = """
         import tierkeep._cluster.ranks.group as waits

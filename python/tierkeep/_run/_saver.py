@@ -74,7 +74,8 @@ class Saver:
         if self._session.handle.is_newest_saved(number):
             save = self._save_again(number, beside, metadata, is_scheduled=is_scheduled)
         else:
-            is_routine = is_scheduled and not any(metadata)
+            is_kept = any(number % n == 0 for n in self._restorer.kept.intervals)
+            is_routine = is_scheduled and not any(metadata) and not is_kept
             guarded = self.guarded.live() if self._may_overlap(is_routine=is_routine) else None
             save = self._copy(number, beside, metadata, may_skip, guarded)
 
@@ -93,7 +94,7 @@ class Saver:
     def _may_overlap(self, *, is_routine: bool) -> bool:
         """A write during the copy fails that save with an `InvalidError`. The script will write
         again. It is also likely to do so after an evaluation or its last step, unless it knows of
-        the copy and has called `guard`.
+        the copy and has called `guard`. No later save could make up for a kept step.
         """
         has_failed = isinstance(self.saves.last_error, InvalidError)
         may_fail = is_routine or not self.guarded.is_automatic
