@@ -9,6 +9,8 @@ from collections.abc import Iterator
 import torch
 
 State = dict[str, torch.Tensor]
+#: A key of `GPTS`, or another value for it.
+Workload = str | tuple[int, int, int]
 
 #: Maps a name to the width, layers and words of a GPT. A parameter takes 10 bytes.
 GPTS = {
@@ -34,13 +36,13 @@ def _shapes(width: int, layers: int, words: int) -> Iterator[tuple[str, tuple[in
             yield f"h{layer}_{name}", (width,)
 
 
-def empty(workload: str) -> State:
+def empty(workload: Workload) -> State:
     """Weights in bf16 with Adam's moments in fp32."""
     kinds = {"model": torch.bfloat16, "exp_avg": torch.float32, "exp_avg_sq": torch.float32}
     return {
         f"{kind}_{name}": torch.empty(shape, dtype=dtype)
         for kind, dtype in kinds.items()
-        for name, shape in _shapes(*GPTS[workload])
+        for name, shape in _shapes(*(GPTS[workload] if isinstance(workload, str) else workload))
     }
 
 
@@ -73,7 +75,7 @@ def at_step(workload: str, step: int) -> State:
     return state
 
 
-def in_float32(workload: str) -> State:
+def in_float32(workload: Workload) -> State:
     """As many bytes with weights in fp32, because torch's Adam keeps moments in their dtype."""
     shapes = {name: (len(t) * 5 // 12 * 2, *t.shape[1:]) for name, t in empty(workload).items()}
     state = {name: torch.empty(shape) for name, shape in shapes.items()}

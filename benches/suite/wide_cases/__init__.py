@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from wide_cases import commands, states, training
+from wide_cases import commands, integrations, states, tiers, training
 from wide_cases.base import Input, Row
 
 CASES: dict[str, Callable[[Input], list[Row]]] = {
@@ -17,6 +17,10 @@ CASES: dict[str, Callable[[Input], list[Row]]] = {
     "LoRA": training.lora,
     "DDP": training.ddp,
     "README": training.readme_script,
+    **{f"through {name}": partial(integrations.trainer, name) for name in integrations.TRAINERS},
+    **{name: partial(integrations.library, name) for name in integrations.LIBRARIES},
+    "agent": tiers.agent,
+    "bucket": tiers.bucket,
     "reading a run": commands.reading,
     "commands": commands.commands,
 }
