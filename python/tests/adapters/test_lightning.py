@@ -37,6 +37,7 @@ import tierkeep
 import tierkeep.lightning
 from tierkeep._job import storage
 from tierkeep._run import _stop
+from tierkeep._run._saver import Saver
 from tierkeep._state.torch._trainable import Trainable
 from tierkeep.lightning import (
     CheckpointCallback,
@@ -301,6 +302,24 @@ def test_automatic_schedule_saves_the_first_step_and_kept_steps(
     steps = saved_steps(monkeypatch)
     fit(run, keeps={"every": "auto", "keep_every": 7})
     assert steps[0] == 1 and 7 in steps and len(steps) < steps[-1]
+
+
+def test_overlapped_saves_equal_those_that_block(run, monkeypatch, caplog):
+    overlapped, copy = [], Saver._copy
+
+    def noted(self, step, *arguments):
+        overlapped.extend([step] if arguments[-1] else [])
+        return copy(self, step, *arguments)
+
+    monkeypatch.setattr(Saver, "_copy", noted)
+    for capture, kept in (("now", {"keep_every": 3}), ("overlap", {"keep_last": 9})):
+        fit(run / capture, net=Averages, keeps={"every": 3, "capture": capture} | kept)
+    steps = [info.step for info in tierkeep.steps(run / "overlap")]
+    assert set(overlapped) & set(steps)
+    assert not [one for one in caplog.records if one.levelno >= logging.ERROR]
+    for step in steps:
+        ours, blocking = (tierkeep.load(run / capture, step) for capture in ("overlap", "now"))
+        assert fingerprint(ours) == fingerprint(blocking)
 
 
 class Undecided(pl.Callback):
