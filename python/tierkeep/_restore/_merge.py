@@ -7,7 +7,6 @@ fill only what it lacks.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
 from tierkeep._restore import _rename
@@ -17,7 +16,7 @@ from tierkeep._state.torch import _optimizers
 from tierkeep._tierkeep import Found
 
 #: Maps the names of tensors to (dtype as in safetensors, shape).
-Table = Mapping[str, tuple[str, tuple[int, ...]]]
+Table = dict[str, tuple[str, tuple[int, ...]]]
 
 
 def add_rank(tree: Any, theirs: Any, shard: Found) -> None:
