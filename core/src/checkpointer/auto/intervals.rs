@@ -31,6 +31,9 @@ const SHORTEST: [f64; 2] = [10.0, 60.0];
 /// Saves that take this share of the time are free for all purposes, however rare failures are.
 const FREE_SHARE: f64 = 0.001;
 
+/// The most that a young run spends on saves beyond those that the expected failures justify.
+const YOUNG_RUN_SHARE: f64 = 0.01;
+
 /// No save takes less, even if a coarse clock says so.
 const COST_MIN: f64 = 1e-4;
 
@@ -62,6 +65,11 @@ impl Estimates {
         all.get(all.len().saturating_sub(1) / 2).copied().unwrap_or(self.bytes as f64 / 2e9)
     }
 
+    /// What training loses by a save to RAM and its copy to other nodes.
+    fn cost(&self) -> f64 {
+        (self.stall() + SLOWDOWN * self.copies[0]).max(COST_MIN)
+    }
+
     /// The mean time between failures, after this start has run for `uptime`.
     fn lifetime(&self, config: &Config, uptime: f64) -> f64 {
         let assumed = assumed_lifetime(config);
@@ -85,14 +93,13 @@ impl Estimates {
 
     /// The intervals in the long run.
     pub(super) fn steady(&self, config: &Config, uptime: f64) -> Intervals {
-        let stall = self.stall();
         let lifetime = self.lifetime(config, uptime);
         let failures = self.earlier.failures.map(f64::from);
         let young = |cost: f64, tier: usize| {
             let share = (failures[tier] + ASSUMED_SHARE[tier]) / (failures[0] + 1.0);
             (2.0 * cost * lifetime / share).sqrt().min(HOUR)
         };
-        let cost = (stall + SLOWDOWN * self.copies[0]).max(COST_MIN);
+        let cost = self.cost();
         let ram = young(cost, 0).min(cost / FREE_SHARE).max(self.shortest_in_ram(config));
         let durable = |tier: usize, serves: usize| {
             let floor = SHORTEST[tier - 1].max(self.limit(tier)).max(2.0 * self.copies[tier]);
@@ -106,11 +113,14 @@ impl Estimates {
         [if config.slots == 1 { disk } else { disk / count }, disk, bucket]
     }
 
-    /// The same, but a new run risks at most a quarter of its work, because new scripts fail early.
+    /// The same, but new scripts fail early. So a run risks at most a quarter of its work. If saves are
+    /// cheap, it also expects to last only as long again as it has lasted so far.
     pub(super) fn current(&self, config: &Config, uptime: f64) -> Intervals {
         let mut intervals = self.steady(config, uptime);
         if config.slots > 1 {
-            let early = ((self.earlier.seconds + uptime) / 4.0).max(20.0 * self.stall());
+            let (age, cost) = (self.earlier.seconds + uptime, self.cost());
+            let if_cheap = (2.0 * cost * age).sqrt().max(cost / YOUNG_RUN_SHARE);
+            let early = (age / 4.0).max(20.0 * self.stall()).min(if_cheap);
             intervals[0] = intervals[0].min(early.max(self.shortest_in_ram(config)));
         }
         intervals
@@ -183,11 +193,10 @@ impl Estimates {
             0 => format!("assumed for a world size of {}", config.world),
             count => format!("this run had {count} in {}", time(self.earlier.seconds + uptime)),
         };
-        let cost = self.stall() + SLOWDOWN * self.copies[0];
         let lifetime = self.lifetime(config, uptime);
         format!(
             "{text}, because a save costs {} and a failure is expected every {} ({source})",
-            time(cost),
+            time(self.cost()),
             time(lifetime)
         )
     }

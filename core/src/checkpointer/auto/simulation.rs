@@ -291,3 +291,17 @@ fn save_that_is_nearly_free_is_frequent_and_one_that_is_not_follows_the_failures
     assert!((0.1..0.3).contains(&interval(0.0002)), "{}", interval(0.0002));
     assert!((400.0..600.0).contains(&interval(1.0)), "{}", interval(1.0));
 }
+
+#[test]
+fn young_run_spends_at_most_a_hundredth_on_protection_against_an_early_failure() {
+    for (stall, age) in
+        [(0.0005, 3.0), (0.004, 30.0), (0.004, 600.0), (0.25, 600.0), (0.25, 7200.0)]
+    {
+        let known = Estimates { stalls: vec![stall], bytes: 1, ..SMALL.estimates() };
+        let interval = known.current(&config(), age)[0];
+        // Young's interval for a failure after as much time again.
+        let best = (2.0 * stall * age).sqrt();
+        assert!(interval <= best.max(100.0 * stall), "{stall} {age}: {interval}");
+        assert!(stall / interval <= 0.010_001, "{stall} {age}: {interval}");
+    }
+}
