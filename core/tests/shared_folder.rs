@@ -11,13 +11,22 @@ use tierkeep::{
     agent::server::AgentServer,
     checkpointer::Checkpointer,
     config::Config,
+    error::ErrorKind,
+    ids::Rank,
     persist::save::{Level, Save},
-    restore::reader::Reader,
+    restore::{reader::Reader, shard::ShardReader},
     state::replicated::Rule,
+    testing::hooked::{Call, Hooked, Op},
+    tier::{Tier, TierKind},
 };
 
-use crate::common::{
-    self, Model, SMALL, close, events, files, flip, gate::Gate, read_all, resume, wait,
+use crate::{
+    agent::world::until,
+    common::{
+        self, Model, SMALL, close, events, files, flip,
+        gate::{Gate, broken},
+        read_all, resume, wait,
+    },
 };
 
 /// Two nodes and the folder that they share. Every third step goes to disk.
@@ -54,6 +63,17 @@ impl Cluster {
             Checkpointer::open(config).unwrap()
         };
         self.configs(nodes).map(open).collect()
+    }
+
+    fn open_wrapped(
+        &self,
+        nodes: &[usize],
+        wrap: impl Fn(Arc<dyn Tier>) -> Arc<dyn Tier>,
+    ) -> Vec<Checkpointer> {
+        // Shorter than the time for which a restore may delay copies, so that a deadlock is an error.
+        let disk_wait = Duration::from_secs(30);
+        let open = |config| Checkpointer::open_wrapped(Config { disk_wait, ..config }, &wrap);
+        self.configs(nodes).map(|config| open(config).unwrap()).collect()
     }
 
     /// Runs a new job up to step `last`, and ends it as a kill does: RAM stays as it is.
@@ -95,6 +115,19 @@ fn resume_all(ranks: &[Checkpointer]) -> u64 {
     let steps = on_all(ranks, |ckpt| resume(ckpt, &SMALL).unwrap());
     assert!(steps.iter().all(|step| *step == steps[0]), "the ranks resume from {steps:?}");
     steps[0]
+}
+
+/// The shard of each rank. None has been read yet.
+fn begin_all(ranks: &[Checkpointer]) -> Vec<ShardReader> {
+    on_all(ranks, |ckpt| ckpt.begin(&Target::Newest.strict()).unwrap().unwrap())
+}
+
+/// A folder that takes small files, and no shard.
+fn without_room(tier: Arc<dyn Tier>) -> Arc<dyn Tier> {
+    Arc::new(Hooked::before(tier, |call| match (call.kind, call.op) {
+        (TierKind::Disk, Op::Put) => Err(broken("no room")),
+        _ => Ok(()),
+    }))
 }
 
 fn save_all(ranks: &[Checkpointer], step: u64) -> Vec<Save> {
@@ -172,12 +205,82 @@ fn a_killed_job_resumes_from_the_ram_of_its_nodes_wherever_its_ranks_run() {
         cluster.kill_after(&[0, 0, 1, 1], last);
         let ranks = cluster.open(&nodes);
         assert_eq!(resume_all(&ranks), last, "{nodes:?}");
-        assert_eq!(cluster.on_disk().last(), Some(&(last, true)));
+        until("the step is on disk", || cluster.on_disk().last() == Some(&(last, true)));
         train(&ranks, last + 1..=6);
         on_all(&ranks, close);
         for node in 0..2 {
             assert_eq!(cluster.in_ram(node, &["rank-"]), [] as [PathBuf; 0], "{nodes:?}");
         }
+    }
+}
+
+#[test]
+fn restart_on_the_same_nodes_restores_from_ram_before_the_folder_has_the_step() {
+    let cluster = Cluster::new();
+    cluster.kill_after(&[0, 0, 1, 1], 5);
+    let gate = Gate::default();
+    gate.slow.store(true, Ordering::SeqCst);
+    let ranks = cluster.open_wrapped(&[0, 0, 1, 1], |tier| gate.around(tier));
+    assert_eq!(resume_all(&ranks), 5);
+    assert_eq!(cluster.on_disk(), [(3, true)]);
+    gate.slow.store(false, Ordering::SeqCst);
+    on_all(&ranks, close);
+    assert_eq!(ranks.iter().flat_map(events).collect::<Vec<_>>(), [""; 0]);
+    assert_eq!(cluster.on_disk(), [(3, true), (5, true)]);
+}
+
+#[test]
+fn restore_and_readers_wait_for_the_shards_of_other_nodes() {
+    let cluster = Cluster::new();
+    cluster.kill_after(&[0, 1], 5);
+    let gate = Gate::default();
+    gate.slow.store(true, Ordering::SeqCst);
+    let ranks = cluster.open_wrapped(&[0, 1], |tier| gate.around(tier));
+    let found = begin_all(&ranks);
+    std::thread::scope(|scope| {
+        for (own, ckpt) in found.iter().zip(&ranks) {
+            let other = || own.find_rest(&[Rank(1 - own.rank.0)]).unwrap().remove(0);
+            scope.spawn(move || read_all(&other(), &SMALL).unwrap());
+            scope.spawn(|| {
+                let newest = Reader::of(ckpt.tiers()).steps().unwrap().pop().unwrap();
+                assert_eq!((newest.key.step.0, newest.sealed), (5, true));
+            });
+        }
+        gate.slow.store(false, Ordering::SeqCst);
+    });
+}
+
+#[test]
+fn failed_copy_of_a_resumed_step_marks_no_shard_and_the_next_start_copies_first() {
+    let cluster = Cluster::new();
+    cluster.kill_after(&[0, 1], 5);
+    let ranks = cluster.open_wrapped(&[0, 1], without_room);
+    for own in begin_all(&ranks) {
+        let error = own.find_rest(&[Rank(1 - own.rank.0)]).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());
+        read_all(&own, &SMALL).unwrap();
+    }
+    drop(ranks);
+    let ranks = cluster.open(&[0, 1]);
+    for own in begin_all(&ranks) {
+        assert_eq!(read_all(&own, &SMALL).map(|_| own.step().0).unwrap(), 5);
+    }
+    assert_eq!(cluster.on_disk().last(), Some(&(5, true)));
+}
+
+#[test]
+fn step_in_ram_survives_a_leader_that_dies_before_other_ranks_join() {
+    for last_file in ["attempts/00000002.json", "_claims/"] {
+        let cluster = Cluster::new();
+        cluster.kill_after(&[0, 1], 5);
+        let dies = move |call: Call<'_>| match (call.kind, call.op) {
+            (TierKind::Disk, Op::Create) if call.name.starts_with(last_file) => Err(broken("dead")),
+            _ => Ok(()),
+        };
+        let ranks = cluster.open_wrapped(&[0, 1], |tier| Arc::new(Hooked::after(tier, dies)));
+        on_all(&ranks, |ckpt| resume(ckpt, &SMALL).unwrap_err());
+        drop(ranks);
+        assert_eq!(resume_all(&cluster.open(&[0, 1])), 5, "{last_file}");
     }
 }
 
@@ -401,9 +504,7 @@ fn ranks_of_a_node_write_one_shared_progress_file_without_waiting_for_a_late_ran
         names.filter_map(of).collect::<std::collections::BTreeSet<_>>()
     };
     assert!(reports().contains("0-1"), "{:?}", reports());
-    crate::agent::world::until("the second node reports without rank 4", || {
-        reports().contains("2-3")
-    });
+    until("the second node reports without rank 4", || reports().contains("2-3"));
     save_all(&ranks[4..], 1).iter().chain(&saves).for_each(|save| wait(save, Level::Ram));
 }
 

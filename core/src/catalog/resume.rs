@@ -32,7 +32,7 @@ pub(crate) use self::{
     request::Waited,
     rollback::carried_out,
     rules::{Plan, Verdict},
-    sources::{NodeLiveness, OtherNodes, ReadRun, Sources, Starter},
+    sources::{NodeLiveness, OtherNodes, ReadRun, SharedRam, Sources, Starter},
 };
 pub use self::{
     request::{Fallback, Named, Request, Target},

@@ -17,6 +17,7 @@ mod auto;
 mod close;
 mod loss;
 mod refusal;
+mod resumed;
 pub mod device;
 pub mod folder;
 pub mod idle;
@@ -316,7 +317,7 @@ impl Checkpointer {
         let reading = found.as_ref().and_then(|found| found.restore_end.as_ref());
         *locked(&inner.reading) = reading.map_or_else(Weak::new, Arc::downgrade);
         Ok(found.map(|found| {
-            let near = || Reader::of(self.tiers()).rest(&found.key);
+            let near = || resumed::other_shards(&inner.owner, &found.key);
             let rest = found.other_shards.clone().unwrap_or_else(near);
             ShardReader { other_shards: Some(rest), ..found }
         }))
@@ -472,7 +473,7 @@ impl Checkpointer {
     /// The tiers, nearest first.
     #[must_use]
     pub fn tiers(&self) -> Vec<Arc<dyn Tier>> {
-        self.inner.owner.tiers()
+        resumed::tiers(&self.inner.owner)
     }
 
     /// The step with NaN or infinity that the run has abandoned for the checkpoint that this start resumes

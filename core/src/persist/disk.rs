@@ -288,7 +288,9 @@ impl DiskLane {
                 return Ok(false);
             };
             let is_read = self.context.resuming.delays(&*self.context.clock, READ_WITHIN);
-            if self.context.is_parent(now.step) && is_read {
+            // A restore on another node may be waiting for this copy (`Persister::wait_for_resumed`).
+            let may_be_awaited = self.context.decisions.topology.spans_nodes();
+            if self.context.is_parent(now.step) && is_read && !may_be_awaited {
                 return Ok(false);
             }
             now.step

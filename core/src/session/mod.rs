@@ -74,6 +74,11 @@ pub(crate) trait Session: Send + Sync {
     fn pin_with(&self, pin: Arc<dyn Pin>);
     /// The tiers to read from, nearest first.
     fn tiers(&self) -> Vec<Arc<dyn Tier>>;
+    /// Waits until these tiers have the shards of all ranks of the step that this start resumed from, if some
+    /// are in RAM that only other nodes can read.
+    fn wait_for_resumed(&self) -> Result<()> {
+        Ok(())
+    }
     /// See `Checkpointer::agent_files`.
     fn agent_files(&self) -> Option<Arc<dyn Tier>> {
         None

@@ -17,7 +17,7 @@ use super::{
     non_finite::NonFiniteRun,
     request::{Named, Target},
     rollback::listed_in,
-    sources::{NodeLiveness, Sources, Starter},
+    sources::{NodeLiveness, SharedRam, Sources, Starter},
     storage::{EmptyBucket, RunBeside},
 };
 use crate::{
@@ -87,8 +87,8 @@ pub(crate) struct Facts {
     /// That choice.
     pub(crate) conflict: Option<Conflict>,
     pub(super) checked: BTreeMap<Target, Checked>,
-    /// The result of [`Starter::share_ram`].
-    pub(super) lost_in_ram: Option<Vec<String>>,
+    /// Present if the ranks cannot read each other's RAM.
+    pub(crate) shared_ram: Option<SharedRam>,
     pub(crate) restorable: RestorableCache,
 }
 
@@ -217,10 +217,11 @@ impl Facts {
         if let Some(starter) = sources.starter
             && self.checked.is_empty()
         {
-            self.lost_in_ram = starter.share_ram(attempts, target)?;
+            self.shared_ram = starter.share_ram(attempts, target)?;
         }
-        if self.lost_in_ram.is_some() {
+        if let Some(shared) = &self.shared_ram {
             tiers.retain(|tier| tier.kind() != TierKind::Ram);
+            tiers.splice(..0, shared.in_place.as_deref());
         }
         let cache = &mut self.restorable;
         let mut broken = Vec::new();

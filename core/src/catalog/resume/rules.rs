@@ -288,9 +288,8 @@ impl<'a> Decision<'a> {
         }
         (self.head, self.plan.found) = (newest.key(), newest.clone());
         self.plan.takes_newest = !target.goes_back();
-        self.plan
-            .skipped
-            .extend(self.facts.lost_in_ram.iter().flatten().cloned().map(Skipped::Other));
+        let lost_in_ram = self.facts.shared_ram.iter().flat_map(|shared| &shared.lost);
+        self.plan.skipped.extend(lost_in_ram.cloned().map(Skipped::Other));
         self.plan.skipped.extend(newest.broken.iter().cloned().map(Skipped::Broken));
         if !self.is_strict()
             && !target.goes_back()

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use super::request::Target;
@@ -101,9 +102,18 @@ pub(crate) trait Starter {
     fn has_several_nodes(&self, attempt: &AttemptRecord) -> Result<bool>;
     /// Whether they have recorded the commit of a step.
     fn was_sealed(&self, attempt: &AttemptRecord, step: u64) -> Result<bool>;
-    /// If the ranks cannot read each other's RAM: has them copy the step that `target` needs to the folder.
-    /// Returns the steps that are lost then.
-    fn share_ram(&self, attempts: &Attempts, target: Target) -> Result<Option<Vec<String>>>;
+    /// If the ranks cannot read each other's RAM: has them check the step that `target` needs, or copy it to
+    /// the folder.
+    fn share_ram(&self, attempts: &Attempts, target: Target) -> Result<Option<SharedRam>>;
+}
+
+/// The result of [`Starter::share_ram`].
+#[derive(Default)]
+pub(crate) struct SharedRam {
+    /// The complete steps that are lost, each with the reason.
+    pub(crate) lost: Vec<String>,
+    /// A tier with the step that each rank can restore from its own node's RAM, if there is one.
+    pub(crate) in_place: Option<Arc<dyn Tier>>,
 }
 
 impl<'a> Sources<'a> {

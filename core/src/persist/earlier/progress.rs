@@ -1,11 +1,54 @@
 //! How far the copies of an earlier start's step are. The leader's agent reports it to agents that need the
-//! memory of its shards (`agent::server::ram`).
+//! memory of its shards (`agent::server::ram`). Without agents, a reader may have to wait for the copy.
 
 use tierkeep_proto::peer::EarlierProgress;
 
-use crate::{error::Result, persist::Persister};
+use crate::{
+    cluster::decisions::RankProgress,
+    error::{Error, Result},
+    persist::{Persister, activity::time_left, context::IDLE},
+    util::{clock::Deadline, meter::wait_reporter},
+};
 
 impl Persister {
+    /// If this start has resumed from the RAM of nodes that share only a folder: waits until the folder has
+    /// that step.
+    ///
+    /// # Errors
+    /// The copy has failed or makes no progress, or this start has ended.
+    pub(crate) fn wait_for_resumed(&self) -> Result<()> {
+        let Self { context, disk, .. } = self;
+        let Some(parent) = context.record.parent.filter(|_| disk.parent_waits()) else {
+            return Ok(());
+        };
+        if !context.decisions.topology.look_for_other_nodes()? {
+            return Ok(());
+        }
+        let step = parent.step;
+        let what = format!("the copy of {} from the RAM of other nodes to disk", parent.key());
+        let deadline = Deadline::after(&*context.clock, context.config.disk_wait);
+        let mut report = wait_reporter(&*context.clock, &context.event_log, &what);
+        loop {
+            let seen = context.notifier.seen();
+            // In this order, so that a round that begins or ends meanwhile does not look like a failed one.
+            let is_pending = disk.may_be_chosen(step) || disk.now() == Some(step);
+            if disk.sealed() >= Some(step) {
+                return Ok(());
+            }
+            context.lifecycle.check().and(context.lifecycle.check_fence())?;
+            if !is_pending {
+                return Err(Error::unavailable(format!("{what} has failed: see the ranks' logs")));
+            }
+            // Older steps that are kept go first.
+            let current = disk.now().unwrap_or(step);
+            let Some(left) = time_left(context, current, RankProgress::OnDisk, &deadline) else {
+                return Err(deadline.passed(what.clone(), "see the ranks' logs"));
+            };
+            report();
+            context.notifier.wait(seen, left.min(IDLE));
+        }
+    }
+
     /// # Errors
     /// The disk did not answer.
     pub(crate) fn earlier_progress(&self, step: u64) -> Result<EarlierProgress> {

@@ -68,6 +68,11 @@ impl Session for Arc<LocalSession> {
         LocalSession::tiers(self)
     }
 
+    fn wait_for_resumed(&self) -> Result<()> {
+        self.storage.check_pid()?; // A forked child has no thread that would copy the step.
+        self.running().map_or(Ok(()), |(_, persister)| persister.wait_for_resumed())
+    }
+
     fn pin(&self, step: u64, pinned: bool) -> Result<()> {
         let _scope = self.running().map(|(_, persister)| persister.limit_calls(false));
         let session = self.clone();

@@ -19,8 +19,8 @@ use crate::{
         attempt::{AttemptRecord, Attempts},
         disk_replicas::user_mark,
         resume::{
-            Conflict, Facts, Fallback, Named, OtherNodes, Plan, Refusal, Request, Sources, Starter,
-            Target, Verdict, Waited, carried_out, settle,
+            Conflict, Facts, Fallback, Named, OtherNodes, Plan, Refusal, Request, SharedRam,
+            Sources, Starter, Target, Verdict, Waited, carried_out, settle,
         },
         resume_point::{ResumeRequest, answering, describe_silent},
         survey::survey,
@@ -297,7 +297,7 @@ impl Starter for Round<'_> {
             && rescue::decisions_of(self.storage, attempt).was_sealed(step)?)
     }
 
-    fn share_ram(&self, attempts: &Attempts, target: Target) -> Result<Option<Vec<String>>> {
+    fn share_ram(&self, attempts: &Attempts, target: Target) -> Result<Option<SharedRam>> {
         rescue::lead(
             self.storage,
             Request { target, fallback: self.fallback },

@@ -13,6 +13,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use super::{
     KnownReplicas,
     choice::{Choice, Round, choose, choose_once},
+    rescue::decisions_of,
     revive::revive,
 };
 use crate::{
@@ -80,6 +81,10 @@ pub(super) fn record_decision(
     let mut seen = known_replicas(&mut choice)?;
     let record = create_record(&choice, decision)?;
     let Choice { round, facts, plan, .. } = choice;
+    if facts.shared_ram.as_ref().is_some_and(|shared| shared.in_place.is_some()) {
+        // The next start must ask all nodes for the parent, even if no other rank joins this one.
+        decisions_of(storage, &record).topology.record_several_nodes()?;
+    }
     if let Some(previous) = facts.attempts.newest()
         && !storage.config.is_bucket_only()
     {

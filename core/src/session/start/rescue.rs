@@ -1,10 +1,10 @@
 //! Resumes a job whose nodes share the run's directory, and have no agents that know each other. No rank
-//! can read another node's RAM. So if the newest complete step of the last attempt is only in RAM, the ranks
-//! first copy it to the shared disk, and the leader then chooses among what all ranks can read.
+//! can read another node's RAM, and the newest complete step of the last attempt may be only there.
 //!
-//! The leader asks which shards of the step each rank finds in its node's RAM. If no shard is lost, it
-//! assigns each one to a rank, waits for the copies, and seals the checkpoint. These messages are decisions
-//! in `_decisions/rescue`, named after a random id of the round.
+//! The leader asks which shards of the step each rank finds in its node's RAM. If each rank has an intact
+//! copy of its own, the step stays in place (`in_place`), and goes to disk in the background. Otherwise, if
+//! no shard is lost, the leader assigns each one to a rank, waits for the copies, and seals the checkpoint.
+//! These messages are decisions in `_decisions/rescue`, named after a random id of the round.
 //!
 //! # Invariants
 //!
@@ -12,15 +12,19 @@
 //! - Nothing is copied unless every shard was found. It does not matter which rank finds it.
 //! - A complete step is skipped only with a warning, and only if it is lost or damaged, cannot be
 //!   written, or needs a rank that has not answered in time.
+//! - A step stays in place for one start only. If that start has not stored it, the next one copies it first.
 
-use std::collections::BTreeMap;
+mod in_place;
 
+use std::{collections::BTreeMap, sync::Arc};
+
+use self::in_place::{ReportedStep, own_shard};
 use super::{LATE_PART, POLL};
 use crate::{
     catalog::{
         attempt::{self, AttemptRecord, Attempts},
         commit::TierListing,
-        resume::{Fallback, Request, Target},
+        resume::{Fallback, Request, SharedRam, Target},
         survey::{InBucket, survey},
     },
     cluster::decisions::{Decisions, local::LocalDecisions},
@@ -30,12 +34,12 @@ use crate::{
         paths::{AttemptDir, CheckpointKey, ranks},
         ranks::{parse, ranges},
     },
-    ids::{Id, Rank, Step},
+    ids::{AttemptRef, Id, Rank, Step},
     persist::{
         finish::{Finish, step_to_finish},
         shards::absent::REPORT_AFTER,
     },
-    restore::reader::Reader,
+    restore::{reader::Reader, shard::ShardReader},
     session::context::RankStorage,
     util::{
         clock::Deadline,
@@ -44,8 +48,10 @@ use crate::{
     },
 };
 
-/// How the names of the leader's requests begin. The text is `<start> <decision> <step> <attempt>`.
+/// How the names of the leader's requests begin. The text is `<start> <decision> <step> <attempt>`, and
+/// then [`IN_PLACE`] if the step may stay in RAM.
 const REQUEST: &str = "request-";
+const IN_PLACE: &str = "in-place";
 /// The result of a rank's copies: this text, or one of the other two followed by the error.
 const COPIED: &str = "ok";
 const DAMAGED: &str = "damaged: ";
@@ -73,20 +79,29 @@ pub(super) fn messages(config: &Config) -> LocalDecisions {
     LocalDecisions::new(config.home().join("_decisions/rescue"))
 }
 
-/// For the leader: copies the checkpoint to resume from to disk, if the last attempt ran on several nodes
-/// and left it in their RAM. Returns the complete steps that are lost, or `None` if that attempt ran on one
-/// node. Only then may the leader choose a step that needs its own RAM.
+/// Whether the steps that a start after `last` may resume from are in the RAM of several nodes. A leader may
+/// have died right after it has recorded `last`. The decisions of the attempt before it are still there then.
+fn has_several_nodes(storage: &RankStorage, last: &AttemptRecord) -> Result<bool> {
+    let has = |attempt: &AttemptRef| {
+        Decisions::new(&storage.config.home(), attempt, false).topology.has_several_nodes()
+    };
+    Ok(has(&last.attempt)? || last.parent.map_or(Ok(false), |parent| has(&parent.attempt))?)
+}
+
+/// For the leader: makes the checkpoint to resume from readable for all ranks, if the last attempt ran on
+/// several nodes and left it in their RAM. `None` if that attempt ran on one node. Only then may the leader
+/// choose any step in its own RAM.
 pub(super) fn lead(
     storage: &RankStorage,
     Request { target, fallback }: Request,
     decision: u32,
     attempts: &Attempts,
-) -> Result<Option<Vec<String>>> {
+) -> Result<Option<SharedRam>> {
     let applies = storage.peers.is_none() && !matches!(target, Target::Fresh | Target::New);
     let (Some(last), true) = (attempts.newest(), applies) else { return Ok(None) };
     let decisions = decisions_of(storage, last);
-    let mut skipped = Vec::new();
-    match decisions.topology.has_several_nodes() {
+    let mut shared = SharedRam::default();
+    match has_several_nodes(storage, last) {
         Ok(true) => {}
         Err(e) if fallback < Fallback::AnyStep => return Err(e.with_hint(Hint::AcceptOlder)),
         _ => return Ok(None),
@@ -100,19 +115,27 @@ pub(super) fn lead(
             complete.clear(); // The ranks have reused the slots of older steps.
         }
         let Some(saved) = attempts.find_or_rebuild(&key.attempt) else { continue };
-        let round = Round { storage, messages: messages(&storage.config), id: Id::random()?, key };
-        let lost = round.lead(decision, &saved.savers, fallback >= Fallback::AnyStep);
+        let may_stay = target == Target::Newest
+            && key.attempt.is(&last.attempt)
+            && saved.savers.iter().copied().eq(0..storage.config.world);
+        let messages = messages(&storage.config);
+        let round = Round { storage, messages, id: Id::random()?, key, may_stay };
+        let outcome = round.lead(decision, &saved.savers, fallback >= Fallback::AnyStep);
         round.clear();
-        let why = match lost {
-            Ok(None) => break,
-            Ok(Some(_)) if unreported.contains(&round.key.step.0) => continue,
-            Ok(Some(why)) => why,
+        let why = match outcome {
+            Ok(Outcome::OnDisk) => break,
+            Ok(Outcome::InPlace(step)) => {
+                shared.in_place = Some(Arc::new(step));
+                break;
+            }
+            Ok(Outcome::Lost(_)) if unreported.contains(&round.key.step.0) => continue,
+            Ok(Outcome::Lost(why)) => why,
             Err(e) if fallback > Fallback::Never => e.chain(),
             Err(e) => return Err(e.with_hint(Hint::AcceptOlder)),
         };
-        skipped.push(format!("{}: {why}", round.key));
+        shared.lost.push(format!("{}: {why}", round.key));
     }
-    Ok(Some(skipped))
+    Ok(Some(shared))
 }
 
 /// The newer steps of `last` in this node's RAM. All ranks may have saved them while the file server hung.
@@ -144,12 +167,22 @@ fn candidates(last: &AttemptRecord, steps: BTreeMap<u64, bool>) -> BTreeMap<Chec
     steps.into_iter().map(own).chain(parent).collect()
 }
 
-/// One try to copy one checkpoint to disk.
+/// Where a checkpoint is after a round.
+enum Outcome {
+    OnDisk,
+    InPlace(ReportedStep),
+    /// With the reason.
+    Lost(String),
+}
+
+/// One try to make one checkpoint readable.
 struct Round<'a> {
     storage: &'a RankStorage,
     messages: LocalDecisions,
     id: Id,
     key: CheckpointKey,
+    /// The ranks may resume from their own shards in RAM.
+    may_stay: bool,
 }
 
 impl Round<'_> {
@@ -181,24 +214,33 @@ impl Round<'_> {
         }
     }
 
-    /// Returns why the checkpoint is lost, or `None` if the disk has it.
-    fn lead(&self, decision: u32, savers: &[u32], accept_older: bool) -> Result<Option<String>> {
+    fn lead(&self, decision: u32, savers: &[u32], accept_older: bool) -> Result<Outcome> {
         let storage = self.storage;
         let key = &self.key;
         let listing = TierListing::of(&*storage.disk, key)?;
         let needed = listing.missing(savers);
         if listing.sealed || listing.deleted || needed.is_empty() {
-            return Ok(None);
+            return Ok(Outcome::OnDisk);
         }
-        let request = format!("{} {decision} {} {}", storage.start, key.step.0, key.attempt);
+        let own = self.own_shard();
+        let mut request = format!("{} {decision} {} {}", storage.start, key.step.0, key.attempt);
+        if own.is_some() {
+            request = format!("{request} {IN_PLACE}");
+        }
         self.messages.record(&format!("{REQUEST}{}", self.id), &request)?;
-        self.offer()?;
+        self.offer(own)?;
         let offers = self.wait_for_offers(&needed, accept_older)?;
+        if self.messages.names(&format!("own-{}-", self.id))?.len() == savers.len() {
+            let reports = self.wait_for("checked", savers, "check in RAM")?;
+            if let Some(step) = ReportedStep::of(storage, key, &reports) {
+                return Ok(Outcome::InPlace(step));
+            }
+        }
         // The agents of the last attempt may have written shards meanwhile.
         let needed = TierListing::of(&*storage.disk, key)?.missing(savers);
         let (work, lost) = assign(&needed, &offers);
         if !lost.is_empty() {
-            return Ok(Some(format!(
+            return Ok(Outcome::Lost(format!(
                 "it had not reached the disk, and no node of this job has the shard of {} in RAM",
                 ranks(&lost)
             )));
@@ -207,9 +249,10 @@ impl Round<'_> {
             self.messages.record(&self.name("copy", *rank), &ranges(shards))?;
         }
         self.copy_assigned()?;
-        for (rank, result) in self.wait_for_copies(&work)? {
+        let workers = Vec::from_iter(work.into_keys());
+        for (rank, result) in self.wait_for("copied", &workers, "copy from RAM to disk")? {
             if let Some(why) = result.strip_prefix(DAMAGED) {
-                return Ok(Some(why.into()));
+                return Ok(Outcome::Lost(why.into()));
             }
             if let Some(why) = result.strip_prefix(FAILED) {
                 let what = format!("copy {key} from the RAM of rank {rank}'s node to disk");
@@ -217,8 +260,8 @@ impl Round<'_> {
             }
         }
         match self.finish().seal(savers) {
-            Err(Error::Broken { why, .. }) => Ok(Some(why)),
-            sealed => sealed.map(|()| None),
+            Err(Error::Broken { why, .. }) => Ok(Outcome::Lost(why)),
+            sealed => sealed.map(|()| Outcome::OnDisk),
         }
     }
 
@@ -259,26 +302,25 @@ impl Round<'_> {
         }
     }
 
-    /// The result of each rank that has work.
-    fn wait_for_copies(&self, work: &Shards) -> Result<BTreeMap<u32, String>> {
+    /// The result that each of `workers` reports under `topic`. `work` is for messages.
+    fn wait_for(&self, topic: &str, workers: &[u32], work: &str) -> Result<BTreeMap<u32, String>> {
         let clock = &*self.storage.clock;
         let mut deadline = Deadline::after(clock, self.storage.config.disk_wait);
         let mut heartbeats = 0;
-        let mut report =
-            wait_reporter(clock, &self.storage.event_log, "other ranks' copies to disk");
+        let what = format!("the {work} of {}", self.key);
+        let mut report = wait_reporter(clock, &self.storage.event_log, &what);
         let mut results = BTreeMap::new();
         loop {
-            self.read("copied", &mut results)?;
+            self.read(topic, &mut results)?;
             let busy: Vec<u32> =
-                work.keys().copied().filter(|rank| !results.contains_key(rank)).collect();
+                workers.iter().copied().filter(|rank| !results.contains_key(rank)).collect();
             if busy.is_empty() {
                 return Ok(results);
             }
             if deadline.left(clock).is_none() {
                 let count = self.messages.names(&self.heartbeat_prefix())?.len();
                 if count <= heartbeats {
-                    let what = format!("the copy of {} from RAM to disk", self.key);
-                    return Err(deadline.passed(what, ranks(&busy)));
+                    return Err(deadline.passed(what.clone(), ranks(&busy)));
                 }
                 heartbeats = count;
                 deadline = Deadline::after(clock, self.storage.config.disk_wait);
@@ -289,12 +331,24 @@ impl Round<'_> {
         }
     }
 
-    /// Reports which shards this node's RAM has.
-    fn offer(&self) -> Result<()> {
+    fn own_shard(&self) -> Option<ShardReader> {
+        self.may_stay.then(|| own_shard(self.storage, &self.key)).flatten()
+    }
+
+    /// Reports which shards this node's RAM has, and then checks the rank's `own` one. That may take longer
+    /// than the leader waits for offers, so a message before the offer announces it.
+    fn offer(&self, own: Option<ShardReader>) -> Result<()> {
+        let record = |topic, text: &str| {
+            self.messages.record(&self.name(topic, self.storage.config.rank), text).map(drop)
+        };
+        if own.is_some() {
+            record("own", IN_PLACE)?;
+        }
         let found = TierListing::of(&*self.storage.ram, &self.key)?.manifests;
         let found: Vec<u32> = found.iter().map(|rank| rank.0).collect();
-        let name = self.name("found", self.storage.config.rank);
-        self.messages.record(&name, &ranges(&found)).map(drop)
+        record("found", &ranges(&found))?;
+        let Some(own) = own else { return Ok(()) };
+        record("checked", in_place::check(&own).as_deref().unwrap_or(DAMAGED))
     }
 
     /// Copies the shards that the leader has assigned to this rank, if any, and reports the result.
@@ -369,7 +423,7 @@ impl Responder {
             let longest = config.attempt_wait.saturating_add(config.disk_wait);
             let renewed = Deadline::after(&*storage.clock, longest);
             if self.rounds.iter().all(|(id, ..)| *id != round.id) {
-                round.offer()?;
+                round.offer(round.own_shard())?;
                 self.rounds.push((round.id, 0, renewed));
             }
             let exists = |topic| names.binary_search(&round.name(topic, config.rank)).is_ok();
@@ -400,12 +454,19 @@ fn requested<'a>(storage: &'a RankStorage, name: &str, decision: u32) -> Result<
         let start = Id::parse(words.next()?)?;
         let asked = words.next()?.parse::<u32>().ok()?;
         let step = Step(words.next()?.parse().ok()?);
-        Some((start, asked, CheckpointKey { step, attempt: AttemptDir::parse(words.next()?)? }))
+        let key = CheckpointKey { step, attempt: AttemptDir::parse(words.next()?)? };
+        Some((start, asked, key, words.next() == Some(IN_PLACE)))
     };
-    let Some((start, asked, key)) = fields() else { return Ok(None) };
+    let Some((start, asked, key, may_stay)) = fields() else { return Ok(None) };
     let is_our_leader = match storage.config.attempt_id {
         Some(own) => own == start,
         None => is_held(&start_lock_path(&storage.config.home(), &start))?,
     };
-    Ok((is_our_leader && asked >= decision).then_some(Round { storage, messages, id, key }))
+    Ok((is_our_leader && asked >= decision).then_some(Round {
+        storage,
+        messages,
+        id,
+        key,
+        may_stay,
+    }))
 }
