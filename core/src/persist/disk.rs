@@ -109,7 +109,7 @@ struct DiskState {
     rescued: Option<u64>,
     /// This start has recorded that it has a complete checkpoint (`attempt::join`).
     joined: bool,
-    /// Its record and claim are durable.
+    /// Its record is durable.
     is_synced: bool,
     /// Since the last save, the disk was offered the records that it had refused.
     has_offered_records: bool,

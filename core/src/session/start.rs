@@ -413,7 +413,8 @@ fn join_attempt(
         None => Ok(None),
         Some(parent) => locate_shard(storage, record, &parent.key(), seen).map(Some),
     };
-    let durable = storage.durable(record);
+    let durable =
+        Durable::of_claim(record, &storage.config, &*storage.disk, storage.peers.is_some());
     let claim =
         || attempt::claim_with(durable, &*storage.disk, &record.attempt, rank, &storage.nonce);
     let restorable = if storage.config.leads() {
@@ -522,10 +523,4 @@ fn check_same(storage: &RankStorage, record: &AttemptRecord) -> Result<()> {
         )));
     }
     Ok(())
-}
-
-impl RankStorage {
-    fn durable(&self, record: &AttemptRecord) -> Durable {
-        Durable::of(record, &self.config, &*self.disk, self.peers.is_some())
-    }
 }

@@ -13,16 +13,18 @@ import tierkeep
 
 pytestmark = pytest.mark.slow
 
-# Prints the file of each sync. With HANG, no sync returns.
+# Prints the thread and the file of each sync. With HANG, no sync returns.
 SYNCS = r"""
 #include <stdio.h>
 #include <stdlib.h>
+#include <sys/prctl.h>
 #include <unistd.h>
 int fsync(int fd) {
-    char link[64], path[4096] = "";
+    char thread[16], link[64], path[4096] = "";
     while (getenv("HANG")) sleep(1);
     sprintf(link, "/proc/self/fd/%d", fd);
-    if (readlink(link, path, sizeof path - 1) > 0) dprintf(1, "%s\n", path);
+    prctl(PR_GET_NAME, thread);
+    if (readlink(link, path, sizeof path - 1) > 0) dprintf(1, "%s %s\n", thread, path);
     return 0;
 }
 int fdatasync(int fd) { return fsync(fd); }
@@ -39,29 +41,55 @@ if "HANG" not in os.environ:
     save.wait("disk")
 os._exit(0)
 """
+THREE_STEPS = """
+import os, sys, numpy as np, tierkeep
+ckpt = tierkeep.Checkpointer(sys.argv[1], ram_dir=sys.argv[2], agent=False, keep_last=100)
+state = {"w": np.zeros(4)}
+restored = ckpt.restore(state)
+for step in range(1, 4):
+    ckpt.save(step + (restored.step if restored else 0), state).wait("disk")
+os._exit(0)
+"""
 
 
 @pytest.fixture
-def start(run, ram, tmp_path):
-    """Starts the job again. It has step 1 on disk, and step 2 from a start whose syncs hung."""
+def traced(run, ram, tmp_path):
+    """Runs a script on the run, and returns its syncs."""
     library = tmp_path / "syncs.so"
     build = ["gcc", "-shared", "-fPIC", "-xc", "-", "-o", library]
     subprocess.run(build, input=SYNCS, text=True, check=True)
 
-    def start(script=JOB, **env):
+    def traced(script=JOB, **env):
         env = os.environ | env | {"LD_PRELOAD": str(library)}
         command = [sys.executable, "-c", script, run, ram]
         return subprocess.check_output(command, env=env, text=True, timeout=60)
 
-    start(JOB.split("restored =")[0] + 'ckpt.save(1, {"w": np.ones(4)}).wait("disk"); os._exit(0)')
-    start(HANG="1")
-    return start
+    return traced
+
+
+@pytest.fixture
+def start(traced):
+    """Starts the job again. It has step 1 on disk, and step 2 from a start whose syncs hung."""
+    traced(JOB.split("restored =")[0] + 'ckpt.save(1, {"w": np.ones(4)}).wait("disk"); os._exit(0)')
+    traced(HANG="1")
+    return traced
+
+
+def test_syncs_of_a_start_and_of_a_step_are_counted(traced):
+    # The first start syncs the run's folder (1), its record (3) with the copy (2), and the claims
+    # (1). A resume syncs its record (1) with the copy (2), and the claims (1).
+    for of_start in (7, 4):
+        syncs = [line for line in traced(THREE_STEPS).splitlines() if "tierkeep-time" not in line]
+        first, second, third = (n for n, line in enumerate(syncs) if ".safetensors" in line)
+        # The first step also marks the attempt (2). Each one syncs its two new folders (2), the
+        # payload (2), the manifest (2) and the seal (2).
+        assert (first, second - first, third - second) == (of_start + 2, 8, 8), syncs
 
 
 def test_records_and_claim_are_synced_before_the_first_shard(start):
     before, shard, _ = start().partition(".safetensors")
     assert shard
-    for name in ["attempts/00000002.json", "attempts/00000003.json", "/rank-000000\n", "_claims\n"]:
+    for name in ["attempts/00000002.json", "attempts/00000003.json", "attempts\n", "_claims\n"]:
         assert name in before
 
 

@@ -7,6 +7,8 @@ use crate::{
     tier::{Created, Tier, find_record},
 };
 
+pub(super) const CLAIMS: &str = "_claims";
+
 /// Claims one rank of an attempt for the process that has `nonce`.
 ///
 /// # Errors
@@ -59,6 +61,6 @@ pub(crate) fn is_claimed(tier: &dyn Tier, attempt: &AttemptRef, rank: Rank) -> R
     Ok(find_record(tier, &claim_name(attempt, rank))?.is_some())
 }
 
-pub(super) fn claim_name(attempt: &AttemptRef, rank: Rank) -> String {
-    format!("_claims/{}/rank-{:06}", attempt.dir(), rank.0)
+fn claim_name(attempt: &AttemptRef, rank: Rank) -> String {
+    format!("{CLAIMS}/{}/rank-{:06}", attempt.dir(), rank.0)
 }

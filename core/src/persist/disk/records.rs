@@ -5,7 +5,6 @@ use crate::{
     catalog::attempt::{self, Attempts},
     error::Result,
     format::paths::{ATTEMPTS, parse_attempt_file},
-    ids::Rank,
     persist::context::FencedBy,
     tier::fallback::has_refused_records,
     util::{mount::is_local, notify::locked},
@@ -15,14 +14,9 @@ impl DiskLane {
     /// Syncs what this start, or one that was killed early, has not waited for.
     pub(super) fn sync_start(&self) -> Result<()> {
         let context = &self.context;
-        let rank = Rank(self.context.config.rank);
         let is_synced = locked(&self.state).is_synced;
-        if !is_synced
-            && context.record.parent.is_some()
-            && self.peers.is_none()
-            && is_local(&context.config.home())
-        {
-            attempt::sync_start(&*context.disk, &context.record.attempt, rank)?;
+        if !is_synced && self.peers.is_none() && is_local(&context.config.home()) {
+            attempt::sync_start(&*context.disk, &context.record)?;
         }
         locked(&self.state).is_synced = true;
         Ok(())

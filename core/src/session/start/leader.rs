@@ -216,7 +216,8 @@ fn create_record(
     if draft.rollback && !plan.takes_newest && may_stay_in_ram {
         create_on_disk(storage, draft)
     } else {
-        attempt::create(storage.durable(&draft), &round.deciding(), draft)
+        let durable = Durable::of_record(&draft, config, &*storage.disk, storage.peers.is_some());
+        attempt::create(durable, &round.deciding(), draft)
     }
 }
 
