@@ -149,9 +149,11 @@ impl<'a> CopyFinder<'a> {
     /// How many shards to read in parallel.
     pub(super) fn threads(&self, shards: usize) -> usize {
         let asked = self.tiers.iter().map(|tier| parallel_requests(*tier)).max().unwrap_or(1);
+        if asked == 1 && shards < FEW {
+            return 1;
+        }
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let few = asked == 1 && shards < FEW;
-        if few { 1 } else { asked.max(cores.min(CHECKING_MAX)) }
+        asked.max(cores.min(CHECKING_MAX))
     }
 
     /// Reads the manifest of the copy in the tier with this index. The inner error says why the copy cannot

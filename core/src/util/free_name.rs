@@ -57,7 +57,11 @@ fn has_no_links(error: &io::Error, path: &Path) -> bool {
 
 /// True if a program provides this file system, as rclone and gcsfuse do.
 pub(crate) fn is_by_program(path: &Path) -> bool {
-    rustix::fs::statfs(path).is_ok_and(|stat| i128::from(stat.f_type) == FUSE)
+    rustix::fs::statfs(path).is_ok_and(|stat| is_fuse(&stat))
+}
+
+pub(super) fn is_fuse(stat: &rustix::fs::StatFs) -> bool {
+    i128::from(stat.f_type) == FUSE
 }
 
 #[allow(clippy::disallowed_methods)] // The name is free, and stays free while the lock is held.

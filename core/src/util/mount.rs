@@ -5,14 +5,14 @@
 //!
 //! # Invariants
 //!
-//! - A name counts as missing only after its directory was opened.
+//! - Unless its file system is local, a name counts as missing only after its directory was opened.
 //! - A stale handle counts as a missing file only if the name is gone. A stale mount is an error.
 
 use std::{fs, io, path::Path, time::Duration};
 
 use super::{
     clock::{Clock, Deadline, SystemClock},
-    free_name::is_by_program,
+    free_name::{is_by_program, is_fuse},
 };
 
 /// The `statfs` types of tmpfs, ramfs, ext4, XFS, Btrfs, ZFS, F2FS, overlayfs and bcachefs.
@@ -33,7 +33,11 @@ const LOCAL: [u64; 9] = [
 #[must_use]
 pub fn is_local(path: &Path) -> bool {
     let stat = path.ancestors().find_map(|dir| rustix::fs::statfs(dir).ok());
-    stat.is_some_and(|stat| LOCAL.contains(&(stat.f_type as u64 & 0xFFFF_FFFF)))
+    stat.as_ref().is_some_and(has_one_host)
+}
+
+fn has_one_host(stat: &rustix::fs::StatFs) -> bool {
+    LOCAL.contains(&(stat.f_type as u64 & 0xFFFF_FFFF))
 }
 
 /// Whether `path`, or the nearest directory above it, is on tmpfs or ramfs.
@@ -72,11 +76,14 @@ pub(crate) fn uncached<T>(path: &Path, access: &dyn Fn(&Path) -> io::Result<T>) 
     use io::ErrorKind::{NotFound, StaleNetworkFileHandle};
     match (access(path), path.parent().filter(|parent| !parent.as_os_str().is_empty())) {
         (Err(e), Some(parent)) if matches!(e.kind(), NotFound | StaleNetworkFileHandle) => {
+            let stat = rustix::fs::statfs(parent);
+            if e.kind() == NotFound && stat.as_ref().is_ok_and(has_one_host) {
+                return Err(e);
+            }
+            let is_on_fuse = || stat.map_or_else(|_| is_by_program(parent), |it| is_fuse(&it));
             match uncached(parent, &|dir| fs::read_dir(dir)) {
                 Err(e) if e.kind() == NotFound => Err(e),
-                Ok(_) if is_by_program(parent) => {
-                    wait_if_listed(parent, path).and_then(|()| access(path))
-                }
+                Ok(_) if is_on_fuse() => wait_if_listed(parent, path).and_then(|()| access(path)),
                 _ => access(path),
             }
         }
