@@ -66,6 +66,19 @@ def test_newest_step_survives_the_loss_of_a_node(lab):
     alone.close()
 
 
+@pytest.mark.parametrize("options", [{}, {"agent": False}], ids=["agents", "no agents"])
+def test_restart_on_several_nodes_writes_no_probe_for_a_full_disk(lab, options):
+    job = started(lab.nodes[:2], options=options)
+    job.save(1, "ram")
+    job.kill()
+    job = Job(lab.nodes[:2])
+    place = "sys.modules['tierkeep._cluster.nodes.place']"
+    job.each(f"setattr({place}, '_is_full', lambda _: logged.append('probe'))")
+    assert job.restore(lab.run, **options) == 1
+    assert warnings(job) == []
+    job.close()
+
+
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("are_same_nodes", [False, True])
 def test_strict_job_in_new_pods_resumes_from_the_folder_and_names_the_lost_step(

@@ -25,6 +25,7 @@ from typing import Any
 
 from tierkeep._base import _status
 from tierkeep._base.settings import _launchers
+from tierkeep._base.settings._address import is_url
 from tierkeep._base.settings._checks import setting
 from tierkeep._cluster.nodes import last_nodes, memory, plan, protection
 from tierkeep._cluster.nodes.folder import Folder
@@ -171,6 +172,8 @@ class Nodes:
 
         def choose(sights: list[dict[str, Any]]) -> dict[str, Any]:
             seen = [dataclasses.replace(node, **sights[rank]) for rank, node in nodes.items()]
+            if len(seen) == 1:
+                seen = [dataclasses.replace(seen[0], needs_ram=place.needs_ram())]
             chosen = plan.choose(seen, _is_staged(place))
             is_local = place.agent in ("none", "job", "off") and not place.bucket
             if is_local and chosen.action != "refuse" and not self._fresh:
@@ -273,7 +276,7 @@ class Nodes:
         if self.may_refuse or self._requested_agent == "job" or has_work:
             return False
         place = Place.look(self._path, {**self._given, "agent": "off"}, None)
-        if place.needs_bucket or place.needs_ram:
+        if place.needs_bucket or (self._plan is None and place.needs_ram()):
             return False
         had_agents = place.folder_id or os.path.isdir(place.agent_dir)
         return not (had_agents or last_nodes.exists(place.path) or _is_staged(place))
@@ -337,7 +340,7 @@ class Nodes:
         return Choice(Protection[answer[0]], answer[1])
 
     def _with_own_agents(self, group: Group, chosen: Plan) -> dict[str, Any]:
-        if self._look().has_disk:
+        if not is_url(self._path):
             # Until this exists, links in the path are not resolved for the run's name in RAM.
             with contextlib.suppress(OSError):
                 os.makedirs(os.path.dirname(self._path), exist_ok=True)

@@ -32,6 +32,7 @@ class Place:
     #: The folder with the run's records, which is in RAM if it has no disk.
     home: str
     ram_root: str
+    ram_dir: str
     agent_dir: str
     host: str
     #: Equal for ranks that share their RAM tier.
@@ -42,8 +43,6 @@ class Place:
     is_writable: bool
     #: The disk is read-only or failing, and the bucket can take its place.
     needs_bucket: bool
-    #: The disk is full, and RAM has steps. Only an agent can record a start without the disk.
-    needs_ram: bool
     wants_replicas: bool
     #: The user has set `replicas=0`.
     declines_replicas: bool
@@ -75,6 +74,7 @@ class Place:
         return cls(
             path=os.fsdecode(settings["destination"]),
             bucket=settings.get("object"),
+            ram_dir=os.fsdecode(settings["ram_dir"]),
             host=host,
             node=f"{host} {boot} {nearest(Path(ram)).stat().st_dev} {ram}",
             cores=sum(1 << core for core in os.sched_getaffinity(0)),
@@ -84,9 +84,6 @@ class Place:
             needs_bucket="object" in settings
             and not is_url(path)
             and _is_broken(Path(facts["home"])),
-            needs_ram=not is_url(path)
-            and has_steps(settings["ram_dir"])
-            and _is_full(Path(facts["home"])),
             wants_replicas=bool(settings["replicas"]) or settings["redundancy"] != "copies",
             declines_replicas=settings["replicas"] == 0,
             agent=kind,
@@ -108,6 +105,13 @@ class Place:
     def bucket_folder(self) -> str | None:
         """The folder of a file:// URL."""
         return folder_of(self.bucket or "")
+
+    def needs_ram(self) -> bool:
+        """The disk is full, and RAM has steps. Only an agent can record a start without the disk.
+
+        This writes to the disk, so it waits behind the shards that an agent is still writing.
+        """
+        return self.has_disk and has_steps(self.ram_dir) and _is_full(Path(self.home))
 
     def mark(self, folder_id: str | None) -> None:
         """Notes that the run uses its own agents or, with None, installed ones."""

@@ -46,6 +46,8 @@ class Node:
     bucket: Sight = "shared"
     bucket_error: str = ""
     sees_locks: bool = True
+    #: For the only node of a job: `Place.needs_ram`.
+    needs_ram: bool = False
 
 
 def _hosts(nodes: Iterable[Node]) -> str:
@@ -86,7 +88,7 @@ def choose(nodes: list[Node], is_staged: bool) -> Plan:
         why = 'agent="job" asks for them'
     elif broken := [node for node in nodes if node.place.needs_bucket]:
         why = f"the disk of {_hosts(broken)} has failed"
-    elif len(nodes) == 1 and first.needs_ram:
+    elif len(nodes) == 1 and nodes[0].needs_ram:
         why = f"the disk of {first.host} is full"
     elif len(nodes) > 1 and all(_may_get_agents(node.place, first) for node in nodes):
         return Plan("own_agents", is_shared=True, is_optional=True)

@@ -31,7 +31,7 @@ from tierkeep._cluster.nodes.folder import Folder
 from tierkeep._cluster.nodes.place import Place
 from tierkeep._cluster.ranks import identity
 from tierkeep._cluster.ranks.group import RANKS_MAX, Group
-from tierkeep._tierkeep import is_local_folder, reader_for, settings_for
+from tierkeep._tierkeep import is_local_folder, reader_for
 from tierkeep.errors import TierkeepError
 
 logger = logging.getLogger("tierkeep")
@@ -116,8 +116,7 @@ class _View:
             return True
         if _is_locked(agent_dir / "run.lock"):  # An agent may still own the ranks of a dead job.
             return _is_locked(agent_dir / "lease")
-        ram_dir = os.fsdecode(settings_for(self.place.path, self.given)["ram_dir"])
-        return any(map(_is_locked, Path(ram_dir).glob("_live/*")))
+        return any(map(_is_locked, Path(self.place.ram_dir).glob("_live/*")))
 
     def list_steps(self) -> None:
         reader = reader_for(self.place.path, {**self.given, "agent": "off"})

@@ -15,6 +15,9 @@ from tierkeep._cluster.ranks import jax_job
 def until(is_so: Callable[[], object], seconds: float, pause: float = 0.0) -> bool:
     """Polls until `is_so`, less often as time goes on, and with `pause` more seconds between two
     polls. False if `seconds` were too few.
+
+    The ranks poll torch's store although it can block. Its `wait` also blocks signal handlers and
+    every other thread that uses the store, and logs a warning at each timeout.
     """
     begun = time.monotonic()
     while not is_so():
