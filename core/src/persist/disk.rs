@@ -109,7 +109,7 @@ struct DiskState {
     rescued: Option<u64>,
     /// This start has recorded that it has a complete checkpoint (`attempt::join`).
     joined: bool,
-    /// Its record and claim are durable.
+    /// Its record is durable.
     is_synced: bool,
     /// Since the last save, the disk was offered the records that it had refused.
     has_offered_records: bool,
@@ -288,7 +288,9 @@ impl DiskLane {
                 return Ok(false);
             };
             let is_read = self.context.resuming.delays(&*self.context.clock, READ_WITHIN);
-            if self.context.is_parent(now.step) && is_read {
+            // A restore on another node may be waiting for this copy (`Persister::wait_for_resumed`).
+            let may_be_awaited = self.context.decisions.topology.spans_nodes();
+            if self.context.is_parent(now.step) && is_read && !may_be_awaited {
                 return Ok(false);
             }
             now.step
