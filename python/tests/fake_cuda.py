@@ -10,7 +10,7 @@ rules: a rank may only use its own device, and objects travel through the curren
 Registered memory is really pinned if the kernel allows it, and pinning takes time. As with torch's
 allocator, a download reads other bytes if its source was freed without `record_stream`.
 
-Not simulated: graphs, tierkeep's own kernel, kernels in other threads, the speed of copies.
+Not simulated: graphs, kernels in other threads, the speed of copies.
 
 A copy of this file named `sitecustomize.py` on `PYTHONPATH` gives every process the devices.
 `FAKE_CUDA_DEVICES` then sets their number, and `FAKE_CUDA_FAULT` one of `FAULTS` or `CONDITIONS`.
@@ -44,7 +44,6 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from tierkeep._run import _session
 from tierkeep._state.device._cuda import Stager
-from tierkeep._state.torch import _sum_kernel
 
 #: Defects of asynchronous work on the last device. Blocking copies stay correct.
 FAULTS = ("lost download", "flipped bit", "short upload", "early event", "ignored wait")
@@ -631,7 +630,6 @@ def _replacements(cuda: FakeCuda) -> Iterator[tuple[Any, dict[str, Any]]]:
     yield torch._C, of_library
     yield torch.cuda, of_module
     yield torch.cuda.random, {"device_count": lambda: cuda.count}
-    yield _sum_kernel, {"for_device": lambda device: None}
     yield torch.accelerator, {"current_stream": cuda.current_stream}
     yield dist, {"init_process_group": init_process_group}
     yield dist.distributed_c10d, {"_get_object_coll_device": object_device}

@@ -143,7 +143,7 @@ def test_last_step_without_time_for_its_sums_is_saved_but_not_resumed(run, caplo
         last = train_until_unsaved(ckpt, state := new_state())
         while ckpt.step(last := last + 1, state):
             pass
-    assert "too large for tierkeep to check" in caplog.text
+    assert "checks of the state took too long" in caplog.text
     assert tierkeep.latest_step(run) == last
     assert tierkeep.Checkpointer(run).restore(new_state()).step < last
 

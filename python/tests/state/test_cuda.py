@@ -23,7 +23,7 @@ from same import fingerprint
 
 import tierkeep
 from tierkeep._state.device import _pinning
-from tierkeep._state.torch import _sum_kernel, _word_sums
+from tierkeep._state.torch import _word_sums
 
 pytestmark = [pytest.mark.tmpfs, pytest.mark.usefixtures("two_slots")]
 
@@ -206,11 +206,8 @@ def plain_sum(data: bytes) -> int:
 
 
 @pytest.mark.parametrize("owner", ["embedded"], indirect=True)
-@pytest.mark.parametrize("with_kernel", [True, False] if HAS_GPU else [False])
-def test_device_and_host_compute_the_checksum_of_its_definition(monkeypatch, with_kernel):
-    if not with_kernel:
-        monkeypatch.setattr(_sum_kernel, "for_device", lambda device: None)
-        monkeypatch.setattr(_word_sums, "_BLOCK_ROWS", 50)
+def test_device_and_host_compute_the_checksum_of_its_definition(monkeypatch):
+    monkeypatch.setattr(_word_sums, "_BLOCK_ROWS", 64)
     sizes = [0, 1, 8191, 8192, 64 * 8192, 64 * 8192 + 1, 128 * 8192 - 1, 300 * MEGA]
     sizes += [random.randrange(1 << random.randrange(22)) for _ in range(40)]
     tensors = {"cpu": [], "cuda": []}
@@ -222,7 +219,6 @@ def test_device_and_host_compute_the_checksum_of_its_definition(monkeypatch, wit
     expected = [plain_sum(one.numpy().tobytes()) for one in tensors["cpu"]]
     assert _word_sums.of(tensors["cpu"]) == expected
     assert _word_sums.of(tensors["cuda"]) == expected
-    assert (_sum_kernel.for_device(tensors["cuda"][0].device) is not None) is with_kernel
 
 
 @pytest.mark.sample(1)

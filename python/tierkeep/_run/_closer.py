@@ -137,9 +137,7 @@ class Closer:
         if not unsaved.is_pending():
             return None
         if not unsaved.has_sums():
-            why = (
-                "the state is too large for tierkeep to check whether it has changed after step %d"
-            )
+            why = "checks of the state took too long, so a change after step %d would go unnoticed"
             advice = "call save(step, state) after the loop"
         elif not unsaved.is_unchanged():
             why = "the script has changed the weights or the optimizer after step %d"

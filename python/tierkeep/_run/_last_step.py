@@ -27,11 +27,11 @@ from tierkeep._run._restorer import Restorer
 from tierkeep._state import _rng
 from tierkeep._state._witnesses import Look, Witnesses
 
-# The sums may take these seconds plus this share of the job's time. A step of a dense model takes
-# far longer than its sums. One that touches a few rows of a large table or buffer does not.
-_SUMS_SECONDS, _SUMS_SHARE = 10.0, 0.1
+# The sums may take these seconds plus this share of the job's time. The seconds last for some
+# 100,000 steps of a small model. The share is enough for a model whose steps mainly compute.
+_SUMS_SECONDS, _SUMS_SHARE = 10.0, 0.01
 # The host does not see a device's time, so it assumes this speed.
-_DEVICE_BYTES_A_SECOND = 1e12
+_DEVICE_BYTES_A_SECOND = 4e11
 
 
 class _Unsaved(NamedTuple):

@@ -16,11 +16,13 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from tierkeep._state.torch import _sum_kernel, _tensors
-from tierkeep._state.torch._sum_kernel import COLUMNS, ROW_BYTES
+from tierkeep._state.torch import _tensors
 from tierkeep._tierkeep import sums_of_words
 
-#: Rows that torch's operators sum at a time. Each takes 16 KiB of temporary memory.
+#: The words in one row.
+COLUMNS = 2048
+ROW_BYTES = 4 * COLUMNS
+#: Rows that a device sums at a time. Each takes 16 KiB of temporary memory.
 _BLOCK_ROWS = 2048
 
 
@@ -64,9 +66,6 @@ def queue(tensors: Sequence[Any]) -> Any:
     both = factor_bytes(1, 0, COLUMNS) + factor_bytes(0, 0, rows)
     factors = _tensors.upload(both, device).view(torch.int64).bitwise_or_(1)
     sums = torch.zeros(len(tensors), 2, dtype=torch.int64, device=device)
-    if (kernel := _sum_kernel.for_device(device)) is not None:
-        kernel.launch(tensors, factors, sums)
-        return sums
     of_columns, of_rows = factors[:COLUMNS], factors[COLUMNS:]
     for index, tensor in enumerate(tensors):
         data = _tensors.aligned_bytes(tensor, 4)
