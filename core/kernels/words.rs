@@ -43,7 +43,8 @@ fn of_row(row: &[u8; ROW_BYTES], columns: &Columns) -> u64 {
 }
 
 fn portable(row: &[u8; ROW_BYTES], columns: &Columns) -> u64 {
-    let (mut low, mut high) = (0_i64, 0_i32);
+    let mut low = 0_i64;
+    let mut high = 0_i32;
     for (column, word) in row.as_chunks().0.iter().enumerate() {
         let word = i32::from_le_bytes(*word);
         low = low.wrapping_add(i64::from(word) * i64::from(columns.low[column]));
@@ -61,7 +62,8 @@ fn joined(low: i64, high: i32) -> u64 {
 fn with_avx2(row: &[u8; ROW_BYTES], columns: &Columns) -> u64 {
     use std::arch::x86_64::*;
 
-    let (mut low, mut high) = (_mm256_setzero_si256(), _mm256_setzero_si256());
+    let mut low = _mm256_setzero_si256();
+    let mut high = _mm256_setzero_si256();
     for column in (0..COLUMNS).step_by(8) {
         // SAFETY: each of the three arrays has eight words from this column on.
         let [words, of_low, of_high] =
@@ -74,13 +76,10 @@ fn with_avx2(row: &[u8; ROW_BYTES], columns: &Columns) -> u64 {
         low = _mm256_add_epi64(low, _mm256_add_epi64(even, odd));
         high = _mm256_add_epi32(high, _mm256_mullo_epi32(words, of_high));
     }
-    // SAFETY: all these types have 32 bytes, and any bits are valid.
-    let (low, high) = unsafe {
-        (
-            std::mem::transmute::<__m256i, [i64; 4]>(low),
-            std::mem::transmute::<__m256i, [i32; 8]>(high),
-        )
-    };
+    // SAFETY: both types have 32 bytes, and any bits are valid.
+    let low = unsafe { std::mem::transmute::<__m256i, [i64; 4]>(low) };
+    // SAFETY: as above.
+    let high = unsafe { std::mem::transmute::<__m256i, [i32; 8]>(high) };
     joined(low.into_iter().fold(0, i64::wrapping_add), high.into_iter().fold(0, i32::wrapping_add))
 }
 

@@ -118,7 +118,8 @@ impl Estimates {
     pub(super) fn current(&self, config: &Config, uptime: f64) -> Intervals {
         let mut intervals = self.steady(config, uptime);
         if config.slots > 1 {
-            let (age, cost) = (self.earlier.seconds + uptime, self.cost());
+            let age = self.earlier.seconds + uptime;
+            let cost = self.cost();
             let if_cheap = (2.0 * cost * age).sqrt().max(cost / YOUNG_RUN_SHARE);
             let early = (age / 4.0).max(20.0 * self.stall()).min(if_cheap);
             intervals[0] = intervals[0].min(early.max(self.shortest_in_ram(config)));
