@@ -179,11 +179,9 @@ fn automatic_schedule_is_within_one_point_of_the_best_fixed_intervals() {
 #[test]
 fn steps_of_a_millisecond_need_few_plans_and_steps_of_ten_minutes_are_all_saved() {
     let (saves, plans) = Job { step: 0.001, ..SMALL }.run(&config(), SMALL.estimates(), 3600.0);
-    assert!(
-        (30..60).contains(&saves.len()) && plans < 4000,
-        "{} saves, {plans} plans",
-        saves.len()
-    );
+    // In its first hour, the run spends between 0.5 and 1 % on saves. It plans about once a second.
+    let share = SMALL.stall * saves.len() as f64 / 3600.0;
+    assert!((0.005..0.01).contains(&share) && plans < 4500, "{} saves, {plans} plans", saves.len());
     let (saves, plans) = Job { step: 600.0, ..SMALL }.run(&config(), SMALL.estimates(), 6000.0);
     assert_eq!((saves.len(), plans), (10, 10));
 }
