@@ -99,9 +99,9 @@ class _Model:
         self._settings: Any = None
         self._structure: Any = None
         self._layouts: list[dict[str, Any]] = []
-        #: Parameters and batch norms that no adapter has, each with the attribute that is true
-        #: while it is trained; and those that were trained at some save.
-        self._outside: list[tuple[str, weakref.ref[Any], str]] = []
+        #: Parameters and batch norms that no adapter has, each with its layer and the path to
+        #: the flag that is true while it is trained; and those that were trained at some save.
+        self._outside: list[tuple[str, weakref.ref[Any], tuple[str, ...]]] = []
         self._trained: list[str] = []
         self._adapted_layer: weakref.ref[Any] | None = None
         self._is_base_checked = False
@@ -118,7 +118,7 @@ class _Model:
 
     def note_training(self) -> bool:
         """Notes the training of tensors outside the adapters. Returns whether there is more."""
-        new = {name for name, ref, flag in self._outside if getattr(ref(), flag, False)}
+        new = {name for name, layer, path in self._outside if _attribute(layer(), path)}
         if new:
             self._trained += sorted(new.difference(self._trained))
             self._outside = [row for row in self._outside if row[0] not in new]
@@ -186,21 +186,36 @@ class _Model:
             self._layouts, self._structure = _libraries.layouts(model), structure
         self.record.update(layouts=self._layouts, trained=self._trained)
         if adapters:
-            self._watch(params, _libraries.plain_names(dict(model.named_modules())))
+            self._watch(
+                params, _libraries.plain_names(dict(model.named_modules())), model.modules()
+            )
 
-    def _watch(self, params: dict[str, Any], modules: dict[str, Any]) -> None:
+    def _watch(self, params: dict[str, Any], modules: dict[str, Any], layers: Any) -> None:
         saved = {name for layout in self._layouts for name in layout["shapes"]}
         ids = {id(params[name]) for name in saved & params.keys()}
-        rows = [(n, param, "requires_grad") for n, param in params.items() if id(param) not in ids]
+        # A sharded parameter must have no weak reference (`_tensors.local`).
+        places = {
+            id(param): (layer, (key, "requires_grad"))
+            for layer in layers
+            for key, param in layer.named_parameters(recurse=False)
+        }
+        rows: list[tuple[str, Any, tuple[str, ...]]]
+        rows = [(n, *places[id(param)]) for n, param in params.items() if id(param) not in ids]
         for name, module in modules.items():
             if vars(module).get("track_running_stats") and f"{name}.running_mean" not in saved:
-                rows.append((f"{name}.running_mean", module, "training"))
+                rows.append((f"{name}.running_mean", module, ("training",)))
         # PEFT uses a copy in place of an `original_module`.
         self._outside = [
-            (name, weakref.ref(value), flag)
-            for name, value, flag in rows
+            (name, weakref.ref(layer), path)
+            for name, layer, path in rows
             if ".original_module." not in name
         ]
+
+
+def _attribute(value: Any, path: tuple[str, ...]) -> Any:
+    for name in path:
+        value = getattr(value, name, None)
+    return value
 
 
 def _snapshot(value: Any, depth: int = 0) -> Any:

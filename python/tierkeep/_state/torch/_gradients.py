@@ -10,6 +10,7 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import sys
 import weakref
@@ -31,20 +32,22 @@ _READS_MAX = 3
 class _Seen(NamedTuple):
     """One gradient at one time. It stands for all those of its optimizer."""
 
-    param: weakref.ref[Any]
+    optimizer: weakref.ref[Any]
+    #: That of its parameter in the optimizer. See `_tensors.local` for why this is no reference.
+    number: int
     gradient: weakref.ref[Any]
     version: int
 
     @classmethod
-    def first(cls, params: Iterable[Any]) -> _Seen | None:
-        for param in params:
+    def first(cls, optimizer: Any, start: int = 0, stop: int | None = None) -> _Seen | None:
+        for number, param in enumerate(itertools.islice(_params(optimizer), start, stop), start):
             if (gradient := param.grad) is not None:
-                return cls(weakref.ref(param), weakref.ref(gradient), gradient._version)
+                own = weakref.ref(_tensors.local(gradient))
+                return cls(weakref.ref(optimizer), number, own, gradient._version)
         return None
 
     def now(self) -> _Seen | None:
-        param = self.param()
-        return None if param is None else self.first([param])
+        return self.first(self.optimizer(), self.number, self.number + 1)
 
     def is_same_tensor(self, other: _Seen | None) -> bool:
         return other is not None and self.gradient() is other.gradient()
@@ -115,7 +118,7 @@ class Gradients:
         self._updates += key in self._optimizers
         if key not in self._newest:
             self._newest = {id(one): update for one, update in self._live_updates()}
-        used = _Seen.first(_params(optimizer))
+        used = _Seen.first(optimizer)
         self._newest[key] = _Update(weakref.ref(optimizer), self._round, used)
         step, unsaved = self._unsaved.pop(key, (0, None))
         if unsaved is not None and unsaved.is_same_tensor(unsaved.now()):
@@ -172,7 +175,7 @@ class Gradients:
             used = self._newest[key].used if key in self._newest else None
             if used is not None and used.is_unchanged():
                 continue
-            now = _Seen.first(_params(optimizer)) if used is None else used.now()
+            now = _Seen.first(optimizer) if used is None else used.now()
             if now is None:
                 continue
             is_new_tensor = used is not None and not used.is_same_tensor(now)
@@ -196,7 +199,7 @@ def _params(optimizer: Any) -> Iterator[Any]:
 
 def _local(gradient: Any) -> Any:
     """The values that this rank can read without the others; None if there are none."""
-    local = getattr(gradient, "_local_tensor", gradient)
+    local = _tensors.local(gradient)
     if local.is_sparse:
         return local.coalesce().values()
     is_dense = local.layout == sys.modules["torch"].strided

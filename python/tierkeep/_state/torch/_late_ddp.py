@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tierkeep._base._changes import Changes
+from tierkeep._state.torch import _tensors
 
 _frozen: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
@@ -22,7 +23,7 @@ _frozen: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 def include(params: list[Any], changes: Changes) -> None:
     """`params` are those that a restore has frozen."""
     if params:
-        _frozen.update((id(param), param) for param in params)
+        _frozen.update((id(one), one) for one in params if _tensors.local(one) is one)
         changes.patch(sys.modules["torch"].nn.parallel.DistributedDataParallel, "__init__", _thawed)
 
 

@@ -156,6 +156,13 @@ def one_of_each(tensor: Any, expanded: Any) -> Any:
     return tensor
 
 
+def local(tensor: Any) -> Any:
+    """This rank's part of a DTensor; any other tensor itself. A weak reference must go to this,
+    because torch refuses to move or cast a DTensor that has one.
+    """
+    return getattr(tensor, "_local_tensor", tensor)
+
+
 def is_lazy(live: Any) -> bool:
     """Whether `live` is a lazy tensor of torch, which gets its shape at the first forward."""
     return _types.is_a(live, "torch.nn.parameter", "UninitializedTensorMixin")
