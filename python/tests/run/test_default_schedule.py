@@ -13,6 +13,7 @@ import pytest
 import torch
 from processes import ended, start
 from same import same
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 import tierkeep
 from tierkeep._run import _last_step
@@ -137,15 +138,73 @@ def test_last_step_is_not_resumed_after_a_change_to_any_array(run, library, chan
     assert not np.any(state["arrays"])
 
 
-def test_last_step_without_time_for_its_sums_is_saved_but_not_resumed(run, caplog, monkeypatch):
-    monkeypatch.setattr(_last_step, "_SUMS_SECONDS", -1e9)
+def test_last_step_without_time_for_its_check_is_saved_but_not_resumed(run, caplog, monkeypatch):
+    monkeypatch.setattr(_last_step, "_CHECK_SECONDS", -1e9)
     with tierkeep.Checkpointer(run) as ckpt:
         last = train_until_unsaved(ckpt, state := new_state())
         while ckpt.step(last := last + 1, state):
             pass
-    assert "checks of the state took too long" in caplog.text
+    assert "checks of the state were too slow" in caplog.text
     assert tierkeep.latest_step(run) == last
     assert tierkeep.Checkpointer(run).restore(new_state()).step < last
+
+
+def epochs_then_evaluation(epochs, seed, ckpt=None):
+    """A script of which the seed chooses the parts that change after the last `step`."""
+    parts = random.Random(seed).sample(["loader", "scheduler", "generator", "number"], 1 + seed % 2)
+    state = {**new_state(), "generator": np.random.default_rng(0), "number": 1.0, "epoch": 0}
+    state["scheduler"] = torch.optim.lr_scheduler.StepLR(state["optim"], 1, 0.5)
+    batches = range(10)
+    if "loader" in parts:
+        batches = state["loader"] = StatefulDataLoader(batches, None)
+    found = ckpt and ckpt.restore(state)
+    step = found.step if found else 0
+    for epoch in range(state["epoch"], epochs):
+        state["epoch"] = epoch
+        for _ in batches if "loader" in parts else batches[step - 10 * epoch :]:
+            step += 1
+            train(state, step + int(state["generator"].integers(99) * state["number"]))
+            if ckpt:
+                ckpt.step(step, state)
+        if "scheduler" in parts:
+            state["scheduler"].step()
+        state["number"] *= 1 + ("number" in parts)
+    if "generator" in parts:
+        state["generator"].random()
+    return step, state["model"].state_dict()
+
+
+@pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
+@pytest.mark.parametrize("seed", range(8))
+def test_script_that_runs_again_and_then_longer_equals_the_plain_script(run, seed):
+    for epochs in (3, 3, 4):
+        with tierkeep.Checkpointer(run) as ckpt:
+            ours = epochs_then_evaluation(epochs, seed, ckpt)
+        assert same(ours, epochs_then_evaluation(epochs, seed))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("changes", [False, True])
+def test_keeper_resumes_from_a_last_step_only_with_its_own_registered_objects(run, changes):
+    from accelerate import Accelerator
+
+    from tierkeep.accelerate import Keeper
+
+    def prepared():
+        accelerator, state = Accelerator(cpu=True), new_state()
+        state["model"], state["optim"] = accelerator.prepare(*state.values())
+        accelerator.register_for_checkpointing(scaler := torch.amp.GradScaler("cpu"))
+        return Keeper(accelerator, run), state, scaler
+
+    keeper, state, scaler = prepared()
+    with keeper:
+        keeper.restore()
+        last = next(
+            n for n in range(1, 99_999) if not (train(state, n) or keeper.step(n)) and n > 3
+        )
+        scaler.set_growth_interval(2000 + changes)
+    with prepared()[0] as keeper:
+        assert (keeper.restore().step < last) is changes
 
 
 def test_last_step_has_its_own_random_numbers_after_an_evaluation(run):

@@ -727,8 +727,9 @@ class Checkpointer:
         """Saves `state` if a save is due at this step. Call it after every training step.
 
         By default, tierkeep decides which steps are due. A step with `tags` always is. If the last
-        step was not due, `close` saves it, from the `state` that you have passed. So call `save`
-        before you change that state after the loop, as when you swap in averaged weights.
+        step was not due, `close` saves it, from the `state` that you have passed. A restart resumes
+        from it only if tierkeep has checked that this state is unchanged. So call `save` before you
+        change that state after the loop, as when you swap in averaged weights.
 
         If `every` is a number, a save is due if `step` is a multiple of it. It is also due if your
         step numbers have jumped over a multiple, as from 8 to 12 with `every=10`.
@@ -743,7 +744,7 @@ class Checkpointer:
         The arguments mean the same as in the method `save`.
 
         Returns:
-            A `Save` if this step is saved. Otherwise, the method returns None at once.
+            A `Save` if this step is saved, and otherwise None.
 
         Raises:
             InvalidError: The state cannot be saved, for one of the reasons listed under `save`. The

@@ -229,6 +229,7 @@ class Job(Finder):
         may_accumulate: bool = False,
         may_stop: bool = True,
         state: Callable[[], Any] | None = None,
+        watched: Any = None,
     ) -> Action:
         """Decides about a step that has been trained. All ranks call this once for each step.
 
@@ -240,6 +241,7 @@ class Job(Finder):
                 stop waits for the update.
             may_stop: False if a signal is the framework's business.
             state: for a script's own loop. It returns what to save if this step is the last one.
+            watched: its parts, beside models and optimizers, that must then be unchanged.
         """
         schedule = self._schedule
         if self._is_own_loop:
@@ -257,7 +259,7 @@ class Job(Finder):
             self._stop.has_happened = True
             return Action.SAVE_AND_STOP
         if not is_due and state is not None:
-            schedule.keep_for_close(state, metrics, self._restorer.gradients.modules)
+            schedule.keep_for_close(state, metrics, watched)
         return Action.SAVE if is_due else Action.CONTINUE
 
     def will_save(self, *, may_skip: bool = False, is_slow: bool = False) -> None:

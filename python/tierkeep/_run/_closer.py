@@ -136,12 +136,14 @@ class Closer:
         unsaved, restorer = self._schedule.unsaved, self._restorer
         if not unsaved.is_pending():
             return None
-        if not unsaved.has_sums():
-            why = "checks of the state took too long, so a change after step %d would go unnoticed"
+        if not unsaved.is_checked():
+            why = (
+                "checks of the state were too slow or failed, so it may have changed after step %d"
+            )
             advice = "call save(step, state) after the loop"
         elif not unsaved.is_unchanged():
-            why = "the script has changed the weights or the optimizer after step %d"
-            advice = "call save(step, state) before you change them"
+            why = "weights, a loader or another part of the state changed after step %d"
+            advice = "use Checkpointer.loop, or call save(step, state) right after that step"
         else:
             why = "training has ended at step %d with gradients that no optimizer has used"
             advice = "call save(step, state) after the loop"

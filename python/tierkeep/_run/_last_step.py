@@ -4,17 +4,17 @@ Such a script does not say which step is its last, so a clean close saves the ne
 
 # Invariants
 
-- The run resumes from that step only if sums prove that the tensors are still those of the step,
+- The run resumes from that step only if `Witnesses` prove that the state is still that of the step,
   and no gradients wait for an update. Otherwise it is saved like the step in which a loop was left
   (`_left_step`).
-- The sums end for good when they have taken too much of the job's time.
+- That check ends for good when it has taken too much of the job's time.
 - It has the global random numbers of that step, whatever an evaluation has drawn since.
 - No rank waits for another one, because a rank may have saved the step itself.
 """
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -27,9 +27,11 @@ from tierkeep._run._restorer import Restorer
 from tierkeep._state import _rng
 from tierkeep._state._witnesses import Look, Witnesses
 
-# The sums may take these seconds plus this share of the job's time. The seconds last for some
-# 100,000 steps of a small model. The share is enough for a model whose steps mainly compute.
-_SUMS_SECONDS, _SUMS_SHARE = 10.0, 0.01
+logger = logging.getLogger("tierkeep")
+
+# The checks may take these seconds plus this share of the job's time. The seconds last for tens of
+# thousands of steps of a small model. The share is enough for a model whose steps mainly compute.
+_CHECK_SECONDS, _CHECK_SHARE = 10.0, 0.01
 # The host does not see a device's time, so it assumes this speed.
 _DEVICE_BYTES_A_SECOND = 4e11
 
@@ -39,7 +41,7 @@ class _Unsaved(NamedTuple):
     to_save: Callable[[], Any]
     metrics: Mapping[str, float | None] | None
     watched: Any
-    #: None if the step has no sums.
+    #: None if the step was not checked.
     look: Look | None
     updates: int
     rng: dict[str, Any]
@@ -59,23 +61,25 @@ class LastStep:
     def note(
         self, to_save: Callable[[], Any], metrics: Mapping[str, float | None] | None, watched: Any
     ) -> None:
-        """`watched` is a state that has the weights of what `to_save` returns."""
+        """`watched` has the parts of what `to_save` returns, beside modules and optimizers."""
         restorer, look = self._restorer, None
         if self._has_time:
             begun = time.monotonic()
             look = self._look(watched)
             now, device_bytes = time.monotonic(), look.sums.device_bytes if look else 0
             self._spent_s += now - begun + device_bytes / _DEVICE_BYTES_A_SECOND
-            self._has_time = self._spent_s < _SUMS_SECONDS + _SUMS_SHARE * (now - self._opened_at)
+            self._has_time = self._spent_s < _CHECK_SECONDS + _CHECK_SHARE * (now - self._opened_at)
         step, updates = restorer.newest_step, restorer.gradients.updates()
         rng, thread = _rng.imported_states(), threading.get_ident()
         self._unsaved = _Unsaved(step, to_save, metrics, watched, look, updates, rng, thread)
 
     def _look(self, watched: Any) -> Look | None:
         gradients = self._restorer.gradients
-        with contextlib.suppress(RuntimeError):
+        try:
             return self._witnesses.look([watched, gradients.modules, gradients.optimizers])
-        return None
+        except Exception:  # It ran the script's code, and the next save reports what is wrong.
+            logger.debug("could not check the state of the newest step", exc_info=True)
+            return None
 
     def forget(self) -> None:
         """After a save, or before a restore."""
@@ -90,12 +94,12 @@ class LastStep:
         """Whether the caller is the thread that trains, so that no step is under way."""
         return self._unsaved is not None and self._unsaved.thread == threading.get_ident()
 
-    def has_sums(self) -> bool:
+    def is_checked(self) -> bool:
         """Whether `is_unchanged` can be true for the pending step."""
         return self._unsaved is not None and self._unsaved.look is not None
 
     def is_unchanged(self) -> bool:
-        """Whether the tensors are proved to be those of the pending step."""
+        """Whether the state is proved to be that of the pending step."""
         unsaved = self._unsaved
         assert unsaved is not None
         if unsaved.look is None or self._restorer.gradients.updates() != unsaved.updates:

@@ -1,68 +1,117 @@
-"""`Witnesses`: proves, without a copy of the state, that its tensors are still those of a step.
+"""`Witnesses`: proves, without a copy of its tensors, that a state is still that of a step.
 
 torch's count of writes misses those through `.data`, which is how averaged weights are swapped in.
-So this sums all bytes. An array of JAX cannot change, and only has to be the same object.
+So this sums all bytes. An array of JAX cannot change, and only has to be the same object. All other
+values, such as the position of a loader, are pickled. Nothing ever loads that pickle.
 
 # Invariants
 
-- `look` waits for no device, and calls no method of the state that could wait for another rank.
+- `look` waits for no device. It calls `state_dict` of no module or optimizer, and of no object that
+  holds a module, because that call could wait for other ranks.
 - A `Look` keeps no tensor alive.
 """
 
 from __future__ import annotations
 
+import io
+import pickle
 import weakref
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from tierkeep._state import _encoded, _jax, _tree, _types
+from tierkeep._state._rng import Rng
+from tierkeep._state._variables import attributes
 from tierkeep._state.torch import _tensors, _word_sums
-from tierkeep._state.torch._trained import local_part, model_of
+from tierkeep._state.torch._trained import local_part
 
 
 class Look(NamedTuple):
-    """The tensors at one moment."""
+    """A state at one moment."""
 
+    values: bytes
     sums: _word_sums.Sums
     arrays: list[weakref.ref[Any]]
 
     def is_same(self, other: Look) -> bool:
         """Waits for the devices."""
-        are_same_arrays = len(self.arrays) == len(other.arrays) and all(
-            ours() is theirs() for ours, theirs in zip(self.arrays, other.arrays, strict=True)
-        )
-        return are_same_arrays and self.sums.totals() == other.sums.totals()
+        if self.values != other.values or len(self.arrays) != len(other.arrays):
+            return False
+        arrays = zip(self.arrays, other.arrays, strict=True)
+        return all(a() is b() for a, b in arrays) and self.sums.totals() == other.sums.totals()
+
+
+class _Pickler(pickle.Pickler):
+    """Pickles plain values, and collects modules and tensors in their place."""
+
+    def __init__(self, file: io.BytesIO) -> None:
+        super().__init__(file)
+        self.fast = True  # Otherwise the bytes would show which equal values are one object.
+        self.modules: list[Any] = []
+        self.tensors: list[Any] = []
+        self._seen: set[int] = set()
+
+    def reducer_override(self, live: Any) -> Any:
+        """Called for all values but numbers, strings and the built-in containers."""
+        if live is tuple:
+            return NotImplemented
+        if _tree.is_tensor(live):
+            if getattr(live.dtype, "hasobject", False):  # Its bytes are only addresses.
+                return tuple, (live.tolist(),)
+            self.tensors.append(live)
+        elif _types.is_module(live):
+            self.modules.append(live)
+        elif _tree.is_object(live):
+            return tuple, (self._of_object(live),)
+        elif (children := _tree.children(live)) is not None:
+            return tuple, (dict(children) if isinstance(children, dict) else list(children),)
+        elif (accessors := _encoded.accessors(live)) is not None:
+            return tuple, (accessors.state_dict(),)
+        elif not _encoded.is_code(live):
+            return NotImplemented
+        return tuple, ()
+
+    def _of_object(self, live: Any) -> Any:
+        if id(live) in self._seen or isinstance(live, Rng):  # The caller keeps the global numbers.
+            return None
+        self._seen.add(id(live))
+        own = attributes(live)
+        if _types.is_optimizer(live):
+            moments = own.get("state")
+            return [*(moments.values() if isinstance(moments, dict) else ()), *live.param_groups]
+        if not any(map(_types.is_module, own.values())):
+            return live.state_dict()
+        return [one for one in own.values() if type(one) in _tree.SCALARS or _has_state(one)]
+
+
+def _has_state(live: Any) -> bool:
+    return _tree.is_object(live) or _tree.is_tensor(live) or _encoded.accessors(live) is not None
 
 
 class Witnesses:
-    """Finds the tensors of a state's containers, modules and optimizers."""
+    """Looks at the states of one job."""
 
     def __init__(self) -> None:
-        #: By layer and name. After an evaluation, FSDP2 may leave a gathered copy in their place.
-        self._sharded: weakref.WeakValueDictionary[tuple[int, str], Any]
-        self._sharded = weakref.WeakValueDictionary()
+        #: This rank's part of each sharded parameter, by layer and name. After an evaluation, FSDP2
+        #: may leave a gathered copy in the parameter's place.
+        self._parts: weakref.WeakValueDictionary[tuple[int, str], Any]
+        self._parts = weakref.WeakValueDictionary()
 
     def look(self, state: Any) -> Look:
-        """Raises `RuntimeError` if a device has no memory for the sums."""
-        found: list[Any] = []
-        models = []
-        for live in {id(live): live for _, live in _tree.leaves(state)}.values():
-            if _types.is_module(model := model_of(live)):
-                models.append(model)
-            elif _types.is_optimizer(live):
-                found += (value for _, value in _tree.leaves(vars(live).get("state")))
-            else:
-                found.append(live)
+        """Raises whatever the state's objects or a device without memory raise."""
+        pickler = _Pickler(values := io.BytesIO())
+        pickler.dump(state)
         dense: list[Any] = []
         arrays: list[Any] = []
-        for live in (*found, *self._weights(models)):
+        tensors = (*pickler.tensors, *self._weights(pickler.modules))
+        for live in {id(live): live for live in map(_tensors.local, tensors)}.values():
             if _tensors.has_bytes(live):
                 dense.append(live)
             elif _jax.is_array(live):
                 arrays.append(weakref.ref(live))
             else:
                 dense += _dense_parts(live)
-        return Look(_word_sums.Sums(dense), arrays)
+        return Look(values.getvalue(), _word_sums.Sums(dense), arrays)
 
     def _weights(self, layers: list[Any]) -> Iterator[Any]:
         """The parameters and stored buffers of modules, five times as fast as `parameters()`."""
@@ -75,8 +124,8 @@ class Witnesses:
             layers += own["_modules"].values()
             for name, value in own["_parameters"].items():
                 if hasattr(value, "_local_tensor"):
-                    self._sharded[id(layer), name] = value
-                yield self._sharded.get((id(layer), name), value) if self._sharded else value
+                    self._parts[id(layer), name] = _tensors.local(value)
+                yield self._parts.get((id(layer), name), value) if self._parts else value
             unsaved = own["_non_persistent_buffers_set"]
             yield from (value for name, value in own["_buffers"].items() if name not in unsaved)
 
@@ -84,7 +133,7 @@ class Witnesses:
 def _dense_parts(live: Any) -> list[Any]:
     """The memory of a sharded, quantized or sparse tensor, or of any other."""
     if not _types.is_torch_tensor(live):
-        return [live] if _tree.is_tensor(live) and not live.dtype.hasobject else []
+        return [live] if _tree.is_tensor(live) else []
     if _tensors.is_lazy(live) or (local := local_part(live)) is None:
         return []
     if not _encoded.is_composite(local):

@@ -158,7 +158,7 @@ class Keeper:
         self, step: int, *, metrics: Mapping[str, float] | None = None, tags: Iterable[str] = ()
     ) -> Save | None:
         """Saves a checkpoint if one is due at `step`, according to the interval `every`. If none is
-        due, the method returns None at once.
+        due, the method returns None.
 
         After SIGTERM or Ctrl-C, all ranks save the same step, regardless of `every`. The method
         then closes the `Keeper`, and exits the process with the code 143, or 130 after Ctrl-C. If
@@ -168,7 +168,11 @@ class Keeper:
         in `Checkpointer.step`.
         """
         state = functools.partial(self._to_save, self._all(), step)
-        action = self._job.after_step(step, metrics=metrics, may_accumulate=True, state=state)
+        lists = prepared(self.accelerator)  # tierkeep follows the loaders to the end of an epoch.
+        watched = [lists.schedulers, lists.custom]
+        action = self._job.after_step(
+            step, metrics=metrics, may_accumulate=True, state=state, watched=watched
+        )
         if action is Action.CONTINUE and not (tags and self._is_auto):
             return None
         save = self.save(step, metrics=metrics, tags=tags)
