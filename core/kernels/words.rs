@@ -65,10 +65,12 @@ fn with_avx2(row: &[u8; ROW_BYTES], columns: &Columns) -> u64 {
     let mut low = _mm256_setzero_si256();
     let mut high = _mm256_setzero_si256();
     for column in (0..COLUMNS).step_by(8) {
-        // SAFETY: each of the three arrays has eight words from this column on.
-        let [words, of_low, of_high] =
-            [row.as_ptr().cast(), columns.low.as_ptr(), columns.high.as_ptr()]
-                .map(|start| unsafe { _mm256_loadu_si256(start.add(column).cast()) });
+        // SAFETY: the row has eight words from this column on.
+        let words = unsafe { _mm256_loadu_si256(row.as_ptr().add(4 * column).cast()) };
+        // SAFETY: so have the factors.
+        let of_low = unsafe { _mm256_loadu_si256(columns.low.as_ptr().add(column).cast()) };
+        // SAFETY: as above.
+        let of_high = unsafe { _mm256_loadu_si256(columns.high.as_ptr().add(column).cast()) };
         // The processor's own prefetching stops at the end of each page.
         _mm_prefetch::<_MM_HINT_T0>(row.as_ptr().wrapping_add(4 * column + 2048).cast());
         let even = _mm256_mul_epi32(words, of_low);

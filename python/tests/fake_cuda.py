@@ -44,6 +44,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from tierkeep._run import _session
 from tierkeep._state.device._cuda import Stager
+from tierkeep._state.torch import _word_sums
 
 #: Defects of asynchronous work on the last device. Blocking copies stay correct.
 FAULTS = ("lost download", "flipped bit", "short upload", "early event", "ignored wait")
@@ -651,6 +652,7 @@ def simulated(count: int = 1, fault: str | None = None) -> Iterator[FakeCuda]:
 
     others = [(_session, of_session), (torch.autograd, {"_engine_run_backward": backward})]
     with contextlib.ExitStack() as stack:
+        stack.callback(_word_sums._column_factors.cache_clear)  # They are on these devices.
         for owner, members in [*_replacements(cuda), *others]:
             stack.enter_context(mock.patch.multiple(owner, create=True, **members))
         with operators, _Placement(operators):

@@ -1,4 +1,4 @@
-"""A checksum of all bytes of a tensor, which the host and every device compute alike.
+"""A checksum of all bytes of a tensor, which is the same on the host and on every device.
 
 It shows a write that torch does not count, as through `.data`, a replica that differs, and a wrong
 copy. The bytes form rows of signed 32-bit words. Each word is multiplied by a pseudo-random odd
@@ -18,6 +18,7 @@ from typing import Any
 
 from tierkeep._state.torch import _tensors
 from tierkeep._tierkeep import sums_of_words
+from tierkeep.errors import InvalidError
 
 #: The words in one row.
 COLUMNS = 2048
@@ -27,7 +28,9 @@ _BLOCK_ROWS = 2048
 
 
 class Sums:
-    """The checksums of dense tensors and NumPy arrays as they are now. Waits for no device."""
+    """The checksums of dense tensors and NumPy arrays as they are now. Only a process's first use
+    of a device waits for it.
+    """
 
     def __init__(self, tensors: Sequence[Any]) -> None:
         self._totals = _on_host(tensors)
@@ -37,7 +40,7 @@ class Sums:
         for index in (index for index, total in enumerate(self._totals) if total is None):
             tensor = tensors[index]
             if getattr(tensor, "is_cpu", True):  # One at a time, because it is copied.
-                [self._totals[index]] = _on_host([_contiguous_bytes(tensor)])
+                self._totals[index] = _of_copy(tensor)
             else:
                 on_devices.setdefault(tensor.device, []).append(index)
                 self.device_bytes += tensor.nbytes
@@ -62,11 +65,10 @@ def of(tensors: Sequence[Any]) -> list[int]:
 def queue(tensors: Sequence[Any]) -> Any:
     """Queues the two sums of each tensor on the current stream of their common device."""
     torch, device = sys.modules["torch"], tensors[0].device
-    rows = max(ROW_BYTES, *(tensor.nbytes // ROW_BYTES for tensor in tensors))
-    both = factor_bytes(1, 0, COLUMNS) + factor_bytes(0, 0, rows)
-    factors = _tensors.upload(both, device).view(torch.int64).bitwise_or_(1)
+    rows = max(1, *(count for one in tensors for count in divmod(one.nbytes, ROW_BYTES)))
+    of_rows = _tensors.upload(factor_bytes(0, 0, rows), device).view(torch.int64).bitwise_or_(1)
+    of_columns = _column_factors(device)
     sums = torch.zeros(len(tensors), 2, dtype=torch.int64, device=device)
-    of_columns, of_rows = factors[:COLUMNS], factors[COLUMNS:]
     for index, tensor in enumerate(tensors):
         data = _tensors.aligned_bytes(tensor, 4)
         end = len(data) - len(data) % ROW_BYTES
@@ -79,15 +81,28 @@ def queue(tensors: Sequence[Any]) -> Any:
     return sums
 
 
+@functools.cache
+def _column_factors(device: Any) -> Any:
+    """The copy blocks, so any stream may use the result."""
+    torch = sys.modules["torch"]
+    factors = torch.frombuffer(bytearray(factor_bytes(1, 0, COLUMNS)), dtype=torch.int64)
+    return factors.bitwise_or(1).to(device)
+
+
 def _on_host(tensors: Sequence[Any]) -> list[int | None]:
     """None for each tensor that is not contiguous in host memory."""
     return sums_of_words(tensors, factor_bytes)
 
 
-def _contiguous_bytes(tensor: Any) -> Any:
+def _of_copy(tensor: Any) -> int:
     if hasattr(tensor, "detach"):
-        return _tensors.aligned_bytes(tensor, 1)
-    return sys.modules["numpy"].frombuffer(tensor.tobytes(), "uint8")
+        copy = _tensors.aligned_bytes(tensor, 1)
+    else:
+        copy = sys.modules["numpy"].frombuffer(tensor.tobytes(), "uint8")
+    [total] = _on_host([copy])
+    if total is None:
+        raise InvalidError(f"cannot read the bytes of a {type(tensor)}: use a plain tensor")
+    return total
 
 
 def factor_bytes(dim: int, start: int, count: int) -> bytes:
