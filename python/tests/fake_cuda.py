@@ -652,7 +652,7 @@ def simulated(count: int = 1, fault: str | None = None) -> Iterator[FakeCuda]:
 
     others = [(_session, of_session), (torch.autograd, {"_engine_run_backward": backward})]
     with contextlib.ExitStack() as stack:
-        stack.callback(_word_sums._column_factors.cache_clear)  # They are on these devices.
+        stack.callback(_word_sums._factors.cache_clear)  # They are on these devices.
         for owner, members in [*_replacements(cuda), *others]:
             stack.enter_context(mock.patch.multiple(owner, create=True, **members))
         with operators, _Placement(operators):

@@ -50,14 +50,6 @@ def host_buffer(nbytes: int, pinned: bool = True) -> Any:
         return torch.empty(nbytes, dtype=torch.uint8, device="cpu")
 
 
-def upload(data: bytes, device: Any) -> Any:
-    """`data` on a device. The caller does not wait for the work that the device has queued."""
-    host = host_buffer(len(data), device.type == "cuda")
-    ctypes.memmove(host.data_ptr(), data, len(data))
-    there = sys.modules["torch"].empty(len(data), dtype=host.dtype, device=device)
-    return there.copy_(host, non_blocking=device.type == "cuda")
-
-
 def with_huge_pages(new: Any) -> Any:
     """Asks for huge pages for a new tensor on the CPU, as numpy does for its arrays. Allocating
     small pages takes several times as long as filling them. The kernel may refuse.

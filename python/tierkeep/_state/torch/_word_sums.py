@@ -28,8 +28,8 @@ _BLOCK_ROWS = 2048
 
 
 class Sums:
-    """The checksums of dense tensors and NumPy arrays as they are now. Only a process's first use
-    of a device waits for it.
+    """The checksums of dense tensors and NumPy arrays as they are now. It waits for a device only if
+    that lacks the factors for tensors of this size.
     """
 
     def __init__(self, tensors: Sequence[Any]) -> None:
@@ -66,8 +66,8 @@ def queue(tensors: Sequence[Any]) -> Any:
     """Queues the two sums of each tensor on the current stream of their common device."""
     torch, device = sys.modules["torch"], tensors[0].device
     rows = max(1, *(count for one in tensors for count in divmod(one.nbytes, ROW_BYTES)))
-    of_rows = _tensors.upload(factor_bytes(0, 0, rows), device).view(torch.int64).bitwise_or_(1)
-    of_columns = _column_factors(device)
+    of_rows = _factors(0, max(1024, 1 << (rows - 1).bit_length()), device)
+    of_columns = _factors(1, COLUMNS, device)
     sums = torch.zeros(len(tensors), 2, dtype=torch.int64, device=device)
     for index, tensor in enumerate(tensors):
         data = _tensors.aligned_bytes(tensor, 4)
@@ -82,10 +82,10 @@ def queue(tensors: Sequence[Any]) -> Any:
 
 
 @functools.cache
-def _column_factors(device: Any) -> Any:
+def _factors(dim: int, count: int, device: Any) -> Any:
     """The copy blocks, so any stream may use the result."""
     torch = sys.modules["torch"]
-    factors = torch.frombuffer(bytearray(factor_bytes(1, 0, COLUMNS)), dtype=torch.int64)
+    factors = torch.frombuffer(bytearray(factor_bytes(dim, 0, count)), dtype=torch.int64)
     return factors.bitwise_or(1).to(device)
 
 
