@@ -28,8 +28,8 @@ _BLOCK_ROWS = 2048
 
 
 class Sums:
-    """The checksums of dense tensors and NumPy arrays as they are now. It waits for a device only if
-    that lacks the factors for tensors of this size.
+    """The checksums of dense tensors and NumPy arrays as they are now. It waits for a device only
+    if that lacks the factors for tensors of this size.
     """
 
     def __init__(self, tensors: Sequence[Any]) -> None:
