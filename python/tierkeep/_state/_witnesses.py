@@ -7,7 +7,7 @@ values, such as the position of a loader, are pickled. Nothing ever loads that p
 # Invariants
 
 - `look` waits for no device. It calls `state_dict` of no module or optimizer, and of no object that
-  holds a module, because that call could wait for other ranks.
+  has a module as an attribute, because that call could wait for other ranks.
 - A `Look` keeps no tensor alive.
 """
 
