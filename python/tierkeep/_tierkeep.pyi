@@ -532,8 +532,12 @@ def match_plain(
 ) -> list[Any]:
     """See `CopyPlan.into_plain`."""
 
-def plain_values(items: Iterable[Any], make_other: Callable[..., Any]) -> list[Any] | None:
-    """The values of saved items in new containers. None if `make_other` returns None."""
+def plain_values(
+    items: Iterable[Any], make_other: Callable[..., Any], memory: object | None
+) -> list[Any] | None:
+    """The values of saved items in new containers. None if `make_other` returns None. With a
+    `Builder` as `memory`, it allocates their tensors.
+    """
 
 def list_leaves(
     state: Any, keys: Sequence[Any], rules: tuple[Any, ...]

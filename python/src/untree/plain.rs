@@ -12,25 +12,63 @@ use super::markers;
 
 type Object<'py> = Bound<'py, PyAny>;
 
-/// The values of the saved `items`, in new containers. `make_other` gets each marker other than that of a
-/// dict and, for a named tuple, the values of its fields. If it returns `None`, so does this function.
+/// The values of the saved `items`, in new containers. `make_other` gets each marker that is not handled
+/// here and, for a named tuple, the values of its fields. If it returns `None`, so does this function.
 #[pyfunction]
 pub(crate) fn plain_values<'py>(
     items: &Object<'py>,
     make_other: Object<'py>,
+    memory: Option<NewMemory<'py>>,
 ) -> PyResult<Option<Vec<Object<'py>>>> {
     let module = markers(items.py())?;
     let mapping = module.getattr("Mapping")?;
     let named_tuple = module.getattr("NamedTuple")?;
     let scalar = module.getattr("NumpyScalar")?;
-    Maker { mapping, named_tuple, scalar, make_other, recipes: RefCell::default() }.all(items)
+    let tensor = module.getattr("Tensor")?;
+    let recipes = RefCell::default();
+    Maker { mapping, named_tuple, scalar, tensor, make_other, memory, recipes }.all(items)
+}
+
+/// The attributes of a `_builder.Builder` that allocate tensors.
+#[derive(FromPyObject)]
+pub(crate) struct NewMemory<'py> {
+    table: Bound<'py, PyDict>,
+    targets: Bound<'py, PyDict>,
+    strides: Object<'py>,
+    requires_grad: Object<'py>,
+    before_allocation: Object<'py>,
+    allocator: Object<'py>,
+}
+
+impl<'py> NewMemory<'py> {
+    /// Allocates an unsharded tensor of this rank, and makes it the target of its name. Returns `None` for
+    /// one that needs more than memory, and for a further name of a tied tensor.
+    fn tensor(&self, saved: &Object<'py>) -> PyResult<Option<Object<'py>>> {
+        let py = saved.py();
+        let name = saved.getattr(intern!(py, "name"))?.cast_into::<PyString>()?;
+        let lib = saved.getattr(intern!(py, "lib"))?.cast_into::<PyString>()?;
+        let is_usual = saved.getattr(intern!(py, "rank"))?.is_none()
+            && !saved.getattr(intern!(py, "param"))?.is_truthy()?
+            && lib != "jax"
+            && !name.to_cow()?.ends_with('#')
+            && !self.strides.contains(&name)?
+            && !self.requires_grad.contains(&name)?
+            && !self.targets.contains(&name)?;
+        let (true, Some(form)) = (is_usual, self.table.get_item(&name)?) else { return Ok(None) };
+        let made = self.allocator.call1((lib, form))?.call0()?;
+        self.before_allocation.call1((&name,))?;
+        self.targets.set_item(name, &made)?;
+        Ok(Some(made))
+    }
 }
 
 struct Maker<'py> {
     mapping: Object<'py>,
     named_tuple: Object<'py>,
     scalar: Object<'py>,
+    tensor: Object<'py>,
     make_other: Object<'py>,
+    memory: Option<NewMemory<'py>>,
     recipes: RefCell<Vec<Recipe<'py>>>,
 }
 
@@ -72,6 +110,12 @@ impl<'py> Maker<'py> {
         }
         if saved.is_exact_instance(&self.mapping) {
             return self.dict(&saved);
+        }
+        if let Some(memory) = &self.memory
+            && saved.is_exact_instance(&self.tensor)
+            && let Some(made) = memory.tensor(&saved)?
+        {
+            return Ok(Some(made));
         }
         let made = if saved.is_exact_instance(&self.scalar) {
             self.numpy_scalar(&saved)?

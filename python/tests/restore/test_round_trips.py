@@ -2,6 +2,7 @@
 
 import collections
 import dataclasses
+import itertools
 import random
 import re
 import types
@@ -149,6 +150,30 @@ def test_generated_state_resumes_exactly(run, advised, name):
                 state["value"], expected = train(train(state["value"])), train(train(expected))
                 ckpt.save(step, state)
         assert describe(state["value"]) == describe(expected)
+
+
+@pytest.mark.parametrize("wrap", [dict, Holder])
+def test_empty_buffer_gets_its_tensors_with_their_ties_and_forms(run, wrap):
+    makers = [
+        lambda n: np.full(n % 3, n),
+        lambda n: torch.full((2,), n),
+        lambda n: torch.full((2,), float(n), requires_grad=True),
+        lambda n: torch.nn.Parameter(torch.full((2,), float(n))),
+    ]
+    rng = random.Random(SEED)
+    seen = [rng.choice(makers)(n + 1) for n in range(40)]
+    rows = [(before, {"after": after}) for before, after in itertools.pairwise(seen)]
+    old, new = {"buffer": wrap(rows=[])}, {"buffer": wrap(rows=[])}
+    parts = dict if wrap is dict else vars
+    new = resumed(run, old, new, lambda: parts(old["buffer"])["rows"].extend(rows))
+
+    def facts(rows):
+        flat = [one for before, rest in rows for one in (before, rest["after"])]
+        forms = [(type(one), getattr(one, "requires_grad", None)) for one in flat]
+        ties = [a is b for a, b in itertools.pairwise(flat) if len(a)]
+        return fingerprint(rows), forms, ties
+
+    assert facts(parts(new["buffer"])["rows"]) == facts(rows)
 
 
 def test_array_stays_a_tensor_if_pickles_may_contain_arrays(run, advised):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import functools
 import gc
 import types
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
@@ -97,6 +98,8 @@ class Builder:
         self.not_created: list[Keys] = []
         #: Called before a tensor gets new memory.
         self.before_allocation: Callable[[Key], None] = lambda key: None
+        #: `allocator` for a library and an entry of the table.
+        self.allocator = functools.cache(lambda lib, form: allocator(lib, form[0], form[1], ()))
         #: Reads a `ShardedSubclass` into one plain tensor (`SavedShards.unsharded`).
         self.unsharded: Callable[[Any, Keys], Any] = _refuse_subclass
         #: Whether some ranks saved their shards of a plain tensor as such a subclass.
@@ -224,7 +227,7 @@ class Builder:
             return _types.make_named_tuple(saved, fields)
 
         try:
-            return plain_values(items, make)
+            return plain_values(items, make, self if is_new else None)
         except TierkeepError:
             return None  # The plan of that value raises it with its path.
 
@@ -389,6 +392,11 @@ def _parameter(tensor: Any) -> Any:
 
 def empty(lib: str, dtype: str, shape: Sequence[int], keys: Keys) -> Any:
     """New memory on the CPU for a tensor that was saved from the library `lib`."""
+    return allocator(lib, dtype, shape, keys)()
+
+
+def allocator(lib: str, dtype: str, shape: Sequence[int], keys: Keys) -> Make:
+    """Returns a function that does `empty`, for many tensors of one kind."""
     torch = _types.library("torch") if lib == "torch" else None
     if torch is not None and dtype in _types.TORCH_DTYPES:
         name = _types.TORCH_DTYPES[dtype]
@@ -398,16 +406,16 @@ def empty(lib: str, dtype: str, shape: Sequence[int], keys: Keys) -> Any:
             )
         if dtype == "F4":
             shape = (*shape[:-1], shape[-1] // 2)
-        new = torch.empty(tuple(shape), dtype=getattr(torch, name), device="cpu")
-        return _tensors.with_huge_pages(new)
+        new = functools.partial(torch.empty, tuple(shape), dtype=getattr(torch, name), device="cpu")
+        return lambda: _tensors.with_huge_pages(new())
     numpy = _types.library("numpy")
     if numpy is None:
         raise UnavailableError(f"{place(keys)}: to read tensors, install torch or numpy")
     if dtype in _types.NUMPY_DTYPES:
-        return numpy.empty(tuple(shape), dtype=_types.NUMPY_DTYPES[dtype])
+        return functools.partial(numpy.empty, tuple(shape), _types.NUMPY_DTYPES[dtype])
     more = _types.library("ml_dtypes") if dtype in _types.ML_DTYPES else None
     if more is not None:
-        return numpy.empty(tuple(shape), dtype=getattr(more, _types.ML_DTYPES[dtype]))
+        return functools.partial(numpy.empty, tuple(shape), getattr(more, _types.ML_DTYPES[dtype]))
     raise UnavailableError(
         f"{place(keys)}: numpy has no dtype {dtype}: install torch or ml_dtypes, or read only "
         "other tensors (include=)"
