@@ -19,7 +19,7 @@ use crate::{
     ids::Rank,
     persist::{Persister, save::Save, shards::Shard},
     session::start::{KnownReplicas, ParentDurability, backlog},
-    tier::{memory::slot::SlotPayload, read_manifest},
+    tier::{memory::slot::SlotPayload, read_outline},
 };
 
 impl LocalSession {
@@ -115,7 +115,7 @@ impl LocalSession {
     fn shard_in_ram(&self, key: CheckpointKey) -> Option<Shard> {
         let storage = &self.storage;
         let slot = storage.pool.find(&key)?;
-        let read = read_manifest(&*storage.ram, &key, Rank(storage.config.rank), None);
+        let read = read_outline(&*storage.ram, &key, Rank(storage.config.rank));
         let (manifest, bytes) = match read {
             Ok(found) => found,
             Err(e) => {
