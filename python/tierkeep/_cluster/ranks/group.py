@@ -32,7 +32,7 @@ from tierkeep.errors import DeadlineError, TierkeepError, UnavailableError
 _ANSWER_SECONDS = 10.0
 #: The default timeout of a collective. A store with a longer one extends it.
 _COLLECTIVE_SECONDS = 1800.0
-#: In a job above `RANKS_MAX`, the ranks together poll the store about this often.
+#: In a long wait, the ranks of a large job together poll the store about this often.
 _POLLS_PER_SECOND = 10_000
 _COMPLETE = "complete"
 
@@ -220,7 +220,9 @@ class Group:
 
     def _wait(self, is_so: Callable[[], object], seconds: float) -> bool:
         pause = min(self.size / 100, 1) / 1000  # Few ranks may poll more often.
-        return until(is_so, seconds, pause + max(self.size - RANKS_MAX, 0) / _POLLS_PER_SECOND)
+        pause += max(self.size - RANKS_MAX, 0) / _POLLS_PER_SECOND
+        backoff = min(max(self.size / _POLLS_PER_SECOND, 0.002), 0.2)
+        return until(is_so, seconds, pause, backoff)
 
 
 def of_first_rank(topic: str, value: Any = None) -> Any:

@@ -12,9 +12,11 @@ from tierkeep._base.settings._versions import module_if_has
 from tierkeep._cluster.ranks import jax_job
 
 
-def until(is_so: Callable[[], object], seconds: float, pause: float = 0.0) -> bool:
-    """Polls until `is_so`, less often as time goes on, and with `pause` more seconds between two
-    polls. False if `seconds` were too few.
+def until(
+    is_so: Callable[[], object], seconds: float, pause: float = 0.0, backoff: float = 0.2
+) -> bool:
+    """Polls until `is_so`. The time between two polls grows from `pause` by up to `backoff`
+    seconds. False if `seconds` were too few.
 
     The ranks poll torch's store although it can block. Its `wait` also blocks signal handlers and
     every other thread that uses the store, and logs a warning at each timeout.
@@ -24,7 +26,7 @@ def until(is_so: Callable[[], object], seconds: float, pause: float = 0.0) -> bo
         waited = time.monotonic() - begun
         if waited >= seconds:
             return False
-        time.sleep(min(0.0001 + waited / 10, 0.2) + pause)
+        time.sleep(min(0.0001 + waited / 10, backoff) + pause)
     return True
 
 
