@@ -11,6 +11,7 @@ import numpy
 import pytest
 import torch
 import torch.distributed as dist
+from same import same
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torchdata.stateful_dataloader import StatefulDataLoader
@@ -326,6 +327,8 @@ def test_aliased_dict_is_split_on_restore_if_its_saved_values_differ(run):
         ({"sampler": torch.utils.data.RandomSampler(range(8))}, "RandomSampler has no state"),
         ({"shuffle": True, "generator": torch.Generator()}, "Add its generator"),
         ({"shuffle": True}, None),
+        ({"generator": torch.Generator()}, None),
+        ({"generator": torch.Generator(), "num_workers": 1}, "workers get other seeds"),
     ],
 )
 def test_data_loader_that_cannot_resume_exactly_warns_at_startup(run, caplog, options, warning):
@@ -443,6 +446,18 @@ def test_placeholder_values_are_replaced_by_the_saved_values(run):
     trained = {"frames": [*torch.rand(2), None], "alpha": torch.ones(1, requires_grad=True)}
     assert resumed(run, old, new, lambda: old.update(trained)) == trained
     assert new["alpha"].requires_grad
+
+
+@pytest.mark.parametrize("zeros", [torch.zeros, numpy.zeros])
+@pytest.mark.parametrize("appended", [1, 2, 4])
+def test_deque_that_is_prefilled_with_one_dict_gets_the_saved_dicts(run, zeros, appended):
+    def prefilled():
+        return {"frames": collections.deque([{"image": zeros(2), "reward": 0}] * 4, 4)}
+
+    old, new = prefilled(), prefilled()
+    frames = [{"image": zeros(2) + n, "reward": n} for n in range(1, appended + 1)]
+    resumed(run, old, new, lambda: old["frames"].extend(frames))
+    assert same([*new["frames"]], [*old["frames"]])
 
 
 def test_load_keeps_the_strides_of_an_optimizers_moments(run):

@@ -139,9 +139,10 @@ class Containers:
                 return self._builder.make_tensor(saved, keys)
             like = _jax.abstract(live, dtype, shape) if is_changed else live
             return self._context.copies.into_array(saved, like, keys, may_free=True)
-        is_item = keys and type(keys[-1]) is int and not getattr(live, "requires_grad", False)
+        is_item = _is_in_item(keys) and not getattr(live, "requires_grad", False)
         if is_item and keys in self._context.job.as_created:
-            # One placeholder for several items, as in `[zeros] * 4`, which training has replaced.
+            # One placeholder for several items, as in `[zeros] * 4` or `[{"image": zeros}] * 4`,
+            # which training has replaced.
             _, first = self._planned.setdefault(id(live), (live, saved))
             if first.name != saved.name:
                 return _arguments.planned(self._context, saved, live, keys)
@@ -273,7 +274,10 @@ class Containers:
             values, rest = dict(zip(values, plain, strict=True)), []
         else:
             values = dict(current) if is_same else {k: current.get(k, MISSING) for k in values}
-            if included and not self._context.exclude:
+            # Only `_match_tensor` replaces a placeholder that several items share.
+            created = self._context.job.as_created if _is_in_item(keys) else ()
+            has_placeholder = bool(created) and any((*keys, key) in created for key in current)
+            if included and not self._context.exclude and not has_placeholder:
                 rest = self._context.copies.into_plain(rows, current)
                 if is_same and is_live and not rest:
                     return lambda: live
@@ -458,6 +462,10 @@ def _with_new_containers(live: Any) -> Any:
     if not any(new is not live[key] or _jax.is_array(new) for key, new in rows.items()):
         return live
     return rows if type(live) is dict else type(live)(rows.values())
+
+
+def _is_in_item(keys: Keys) -> bool:
+    return int in map(type, keys)
 
 
 def _are_identical(old: Sequence[Any], new: Sequence[Any]) -> bool:

@@ -72,7 +72,12 @@ def inexact(loader: Any, others: list[Any]) -> str | None:
             "rows and misses others. Use shuffle=True, or a sampler with a state_dict"
         )
     if loader.generator is not None and not any(one is loader.generator for one in others):
-        return "later epochs get another order after a resume. Add its generator to the state"
+        advice = "after a resume. Add its generator to the state"
+        is_indexed = not isinstance(loader.dataset, data.IterableDataset)
+        if not (is_indexed and type(sampler) in (data.SequentialSampler, data.DistributedSampler)):
+            return f"later epochs get another order {advice}"
+        if loader.num_workers:
+            return f"its workers get other seeds {advice}"
     return _data_libraries.lost_buffer(loader)
 
 
