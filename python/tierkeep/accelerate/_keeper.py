@@ -167,13 +167,16 @@ class Keeper:
         In the middle of gradient accumulation, a save or a stop waits for the optimizer's step, as
         in `Checkpointer.step`.
         """
-        state = functools.partial(self._to_save, self._all(), step)
-        lists = prepared(self.accelerator)  # tierkeep follows the loaders to the end of an epoch.
+        places: dict[int, State] = {}
+        state = functools.partial(self._to_save, self._all(), step, places)
+        lists = prepared(self.accelerator)
         watched = [lists.schedulers, lists.custom]
         action = self._job.after_step(
             step, metrics=metrics, may_accumulate=True, state=state, watched=watched
         )
         if action is Action.CONTINUE and not (tags and self._is_auto):
+            if self._is_auto:  # The close may save this step, after a `break` has ended the pass.
+                places.update((key, place.snapshot()) for key, place in self._places.items())
             return None
         save = self.save(step, metrics=metrics, tags=tags)
         if action is Action.SAVE_AND_STOP:
@@ -184,9 +187,13 @@ class Keeper:
         self, step: int, *, metrics: Mapping[str, float] | None = None, tags: Iterable[str] = ()
     ) -> Save:
         """Saves now, regardless of `every`. See `Checkpointer.save` for the details."""
-        return self.ckpt.save(step, self._to_save(self._all(), step), metrics=metrics, tags=tags)
+        state = self._to_save(self._all(), step, {})
+        return self.ckpt.save(step, state, metrics=metrics, tags=tags)
 
-    def _to_save(self, held: RankState, step: int) -> Any:
+    def _to_save(self, held: RankState, step: int, places: Mapping[int, State]) -> Any:
+        """`places` are those of the loaders at `step`, if that step is past."""
+        for key, place in self._places.items():
+            place.earlier = places.get(key)
         self._job.will_save(is_slow=bool(self._hooks.savers))
         self._hooks.call(step)
         return held.saved

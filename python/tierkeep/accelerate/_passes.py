@@ -6,6 +6,7 @@ stateful loader stays there after the script has left the loop, as it does in `s
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
 import logging
@@ -39,6 +40,8 @@ class FollowedPlace(Place):
         self._newest: Pass | None = None
         #: Whether a reader is calling the loader, and so must get Accelerate's own iterator.
         self.is_reading = False
+        #: An earlier result of `state_dict`, which it returns again while this is set.
+        self.earlier: State | None = None
         self._restored_epoch = 0
         #: Set it before a restore. Checkpoints up to 0.3.0 lack it in the state of a loader.
         self.saved_ranks = shared.ranks
@@ -47,14 +50,21 @@ class FollowedPlace(Place):
             shared.changes.patch(kind, "__iter__", _following)
 
     def state_dict(self) -> State:
+        if self.earlier is not None:
+            return self.earlier
         current = self._newest or next(reversed(self._open), None)
         place = current.place() if current and not self._loader.end_of_dataloader else None
         own = self._followed.state_dict(place)
         return super().state_dict() | {PER_RANK: _with_state(own, None)}
 
+    def snapshot(self) -> State:
+        """The place now, in a copy that later batches do not change."""
+        self.earlier = None
+        return copy.deepcopy(self.state_dict())
+
     def load_state_dict(self, state: State) -> None:
         super().load_state_dict(state)
-        self._open, self._newest = [], None
+        self._open, self._newest, self.earlier = [], None, None
         if own := state.get(PER_RANK) or self._of_earlier_release(state):
             self._followed.load(_with_state(own, state["place"]))
         self._loader.iteration = self._restored_epoch = state["epoch"]
