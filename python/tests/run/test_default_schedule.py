@@ -207,6 +207,55 @@ def test_keeper_resumes_from_a_last_step_only_with_its_own_registered_objects(ru
         assert (keeper.restore().step < last) is changes
 
 
+def accelerated(total, ending, is_stateful, run=None):
+    """Trains up to step `total`. Returns the rows of each step that it trained, and the weights."""
+    from accelerate import Accelerator, DataLoaderConfiguration
+
+    from tierkeep.accelerate import Keeper
+
+    config = DataLoaderConfiguration(
+        use_stateful_dataloader=is_stateful, use_seedable_sampler=is_stateful
+    )
+    accelerator, state = Accelerator(cpu=True, dataloader_config=config), new_state()
+    loaders = [torch.utils.data.DataLoader(range(20), 2, shuffle=True) for _ in range(2)]
+    *parts, loader, held_out = accelerator.prepare(*state.values(), *loaders)
+    state, rows = dict(zip(state, parts, strict=True)), {}
+    keeper = run and Keeper(accelerator, run)
+    found = keeper and keeper.restore()
+    step = found.step if found else 0
+    while step < total:
+        for batch in loader:
+            if step == total:
+                break
+            rows[step := step + 1] = batch.tolist()
+            train(state, int(batch[0]))
+            if keeper:
+                keeper.step(step)
+            leaves = ending == "break" or (step % 10 and ending != "break after a read")
+            if step == total and leaves:
+                break
+    if "evaluation" in ending:
+        list(loader if "same" in ending else held_out)
+    if keeper:
+        keeper.close()
+    return rows, state["model"].state_dict()
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
+@pytest.mark.parametrize("is_stateful", [False, True])
+@pytest.mark.parametrize("total", [25, 30])
+@pytest.mark.parametrize(
+    "ending", ["break", "break after a read", "evaluation", "evaluation of the same rows"]
+)
+def test_keeper_that_trains_longer_equals_the_plain_script(run, ending, total, is_stateful):
+    accelerated(total, ending, is_stateful, run)
+    rows, weights = accelerated(45, ending, is_stateful, run)
+    plain_rows, plain_weights = accelerated(45, ending, is_stateful)
+    assert rows == {step: plain_rows[step] for step in range(total + 1, 46)}
+    assert same(weights, plain_weights)
+
+
 def test_last_step_has_its_own_random_numbers_after_an_evaluation(run):
     def draw():
         return random.random(), np.random.rand(), torch.rand(()).item()
@@ -283,3 +332,67 @@ def test_two_ranks_that_never_close_store_their_last_and_best_steps(run, case):
     steps = [info.step for info in tierkeep.Checkpointer(run).steps()]
     assert steps[-1] == 41
     assert 23 in steps or case != "best"
+
+
+ENDING_RANK = """
+import sys, torch, torch.distributed as dist, tierkeep
+from torchdata.stateful_dataloader import StatefulDataLoader
+from tierkeep._run import _last_step
+from tierkeep.torch import training_state
+dist.init_process_group("gloo")
+run, case, is_odd = sys.argv[1], sys.argv[2], dist.get_rank() == int(sys.argv[3])
+
+class Gathering(list):
+    def state_dict(self):
+        dist.all_reduce(total := torch.ones(()))
+        return {"total": int(total)}
+
+    def load_state_dict(self, state):
+        pass
+
+model = torch.nn.Linear(3, 3)
+optim = torch.optim.SGD(model.parameters(), lr=0.1)
+loader = StatefulDataLoader((Gathering if case == "dataset" else list)(range(99)))
+state = {**training_state(model, optim), "loader": loader, "generator": torch.Generator()}
+state["scheduler"] = torch.optim.lr_scheduler.StepLR(optim, 9)
+if case == "object":
+    state["gathering"] = Gathering([model])
+if case in ("object", "dataset") and is_odd:
+    _last_step._CHECK_SECONDS = -1e9
+with tierkeep.Checkpointer(run) as ckpt:
+    ckpt.restore(state)
+    for step, _ in enumerate(loader, 1):
+        model(torch.ones(3)).sum().backward()
+        optim.step()
+        optim.zero_grad()
+        state["scheduler"].step()
+        if ckpt.step(step, state) is None and step > 20:
+            break
+    if case == "change" and is_odd:
+        model.bias.data += 1
+dist.barrier()
+with tierkeep.Checkpointer(run) as ckpt:
+    print(ckpt.restore(state).step == step, tierkeep.latest_step(run) == step)
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("case", "rank"),
+    [
+        ("plain", 0),
+        ("object", 0),
+        ("dataset", 0),
+        ("change", 0),
+        pytest.param(
+            "change",
+            1,
+            marks=pytest.mark.xfail(strict=True, reason="the core reads only rank 0's tags"),
+        ),
+    ],
+)
+def test_two_ranks_resume_from_their_last_step_only_if_both_have_checked_it(run, case, rank):
+    """`rank` has no time for its checks, or changes its weights after the loop."""
+    results = [ended(one) for one in start(2, ENDING_RANK, run, case, rank)]
+    assert [(code, out.strip()) for code, out, _ in results] == [(0, f"{case == 'plain'} True")] * 2

@@ -138,7 +138,8 @@ class Closer:
             return None
         if not unsaved.is_checked():
             why = (
-                "checks of the state were too slow or failed, so it may have changed after step %d"
+                "checks of the state were too slow or not possible, so it may have changed after "
+                "step %d"
             )
             advice = "call save(step, state) after the loop"
         elif not unsaved.is_unchanged():

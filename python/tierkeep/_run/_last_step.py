@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 from tierkeep._base.settings._checks import numbers
 from tierkeep._run._left_step import Left
 from tierkeep._run._restorer import Restorer
+from tierkeep._run._session import Session
 from tierkeep._state import _rng
 from tierkeep._state._witnesses import Look, Witnesses
 
@@ -51,8 +52,8 @@ class _Unsaved(NamedTuple):
 class LastStep:
     """One rank's newest step, from the call that has not saved it until the next save."""
 
-    def __init__(self, restorer: Restorer) -> None:
-        self._restorer = restorer
+    def __init__(self, restorer: Restorer, session: Session) -> None:
+        self._restorer, self._session = restorer, session
         self._witnesses = Witnesses()
         self._opened_at, self._spent_s = time.monotonic(), 0.0
         self._has_time = True
@@ -75,8 +76,9 @@ class LastStep:
 
     def _look(self, watched: Any) -> Look | None:
         gradients = self._restorer.gradients
+        state = [watched, gradients.modules, gradients.optimizers]
         try:
-            return self._witnesses.look([watched, gradients.modules, gradients.optimizers])
+            return self._witnesses.look(state, has_other_ranks=self._session.world_size > 1)
         except Exception:  # It ran the script's code, and the next save reports what is wrong.
             logger.debug("could not check the state of the newest step", exc_info=True)
             return None

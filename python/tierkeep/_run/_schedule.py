@@ -56,7 +56,7 @@ class Schedule:
         self._kept, self._agreement = restorer.kept, Agreement(session)
         self._update = _UpdateWait(restorer.gradients, self._agreement)
         self.owed: Owed | None = None
-        self.unsaved = LastStep(restorer)
+        self.unsaved = LastStep(restorer, session)
         # The attempt and the step for which `every="auto"` has last asked for a save.
         self._auto_saved: tuple[int | None, int] | None = None
         self.listener = _stop.Listener(session, policy.stop_signals)

@@ -7,7 +7,9 @@ values, such as the position of a loader, are pickled. Nothing ever loads that p
 # Invariants
 
 - `look` waits for no device. It calls `state_dict` of no module or optimizer, and of no object that
-  has a module as an attribute, because that call could wait for other ranks.
+  has a module as an attribute.
+- In a job with several ranks, it calls only a `state_dict` that is known not to communicate, and
+  raises for any other. Each rank decides by itself when to look, so a collective would hang.
 - A `Look` keeps no tensor alive.
 """
 
@@ -20,10 +22,20 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from tierkeep._state import _encoded, _jax, _tree, _types
-from tierkeep._state._rng import Rng
+from tierkeep._state._rng import Rng, is_generator
 from tierkeep._state._variables import attributes
 from tierkeep._state.torch import _tensors, _word_sums
 from tierkeep._state.torch._trained import local_part
+from tierkeep.errors import InvalidError
+
+#: The modules whose `state_dict` methods read only their object and its parts.
+_LOCAL = (
+    "accelerate.scheduler",
+    "datasets.",
+    "torch.amp.grad_scaler",
+    "torch.optim.lr_scheduler",
+    "torchdata.stateful_dataloader.",
+)
 
 
 class Look(NamedTuple):
@@ -44,8 +56,9 @@ class Look(NamedTuple):
 class _Pickler(pickle.Pickler):
     """Pickles plain values, and collects modules and tensors in their place."""
 
-    def __init__(self, file: io.BytesIO) -> None:
+    def __init__(self, file: io.BytesIO, has_other_ranks: bool) -> None:
         super().__init__(file)
+        self._has_other_ranks = has_other_ranks
         self.fast = True  # Otherwise the bytes would show which equal values are one object.
         self.modules: list[Any] = []
         self.tensors: list[Any] = []
@@ -66,6 +79,7 @@ class _Pickler(pickle.Pickler):
         elif (children := _tree.children(live)) is not None:
             return tuple, (dict(children) if isinstance(children, dict) else list(children),)
         elif (accessors := _encoded.accessors(live)) is not None:
+            self._check_call(live)
             return tuple, (accessors.state_dict(),)
         elif not _encoded.is_code(live):
             return NotImplemented
@@ -79,9 +93,26 @@ class _Pickler(pickle.Pickler):
         if _types.is_optimizer(live):
             moments = own.get("state")
             return [*(moments.values() if isinstance(moments, dict) else ()), *live.param_groups]
-        if not any(map(_types.is_module, own.values())):
+        is_our_wrapper = self._has_other_ranks and type(live).__module__.startswith("tierkeep.")
+        if not is_our_wrapper and not any(map(_types.is_module, own.values())):
+            self._check_call(live)
             return live.state_dict()
         return [one for one in own.values() if type(one) in _tree.SCALARS or _has_state(one)]
+
+    def _check_call(self, live: Any) -> None:
+        if self._has_other_ranks and not _is_local(live):
+            raise InvalidError(f"reading a {type(live).__name__} could wait for other ranks")
+
+
+def _is_local(live: Any) -> bool:
+    """Whether reading the state of `live` is known to involve no other rank."""
+    if not _tree.is_object(live):
+        return is_generator(live)
+    if not str(getattr(live.state_dict, "__module__", "")).startswith(_LOCAL):
+        return False
+    own = attributes(live)
+    parts = filter(_tree.is_object, (*own.values(), *own.get("_schedulers", ())))
+    return all(_types.is_optimizer(part) or _is_local(part) for part in parts)
 
 
 def _has_state(live: Any) -> bool:
@@ -97,9 +128,9 @@ class Witnesses:
         self._parts: weakref.WeakValueDictionary[tuple[int, str], Any]
         self._parts = weakref.WeakValueDictionary()
 
-    def look(self, state: Any) -> Look:
+    def look(self, state: Any, *, has_other_ranks: bool) -> Look:
         """Raises whatever the state's objects or a device without memory raise."""
-        pickler = _Pickler(values := io.BytesIO())
+        pickler = _Pickler(values := io.BytesIO(), has_other_ranks)
         pickler.dump(state)
         dense: list[Any] = []
         arrays: list[Any] = []
