@@ -13,6 +13,8 @@ pytestmark = pytest.mark.system
 
 #: Among the nodes n0 to n3, the hashes of their names make this one hold the replicas of n0.
 PARTNER_OF_FIRST = 1
+#: Shortens the wait for a lock that stays taken.
+SOON = {"timeouts_s": {"lock_wait_s": 1}}
 
 
 @pytest.fixture
@@ -64,6 +66,32 @@ def test_newest_step_survives_the_loss_of_a_node(lab):
     alone = started([spare], 2, {"ranks": [0]})
     assert not agents(spare)
     alone.close()
+
+
+@pytest.mark.parametrize(
+    ("node", "ranks", "variables"),
+    [(1, 1, {"NO_GROUP": "1"}), (1, 1, {}), (0, 2, {}), (1, 2, {})],
+    ids=["no group", "one rank", "two ranks on the first node", "two ranks on the second node"],
+)
+def test_crashed_job_restarts_at_once_on_one_of_its_nodes(lab, node, ranks, variables):
+    job = started(lab.nodes[:2])
+    job.save(1, "peer")
+    job.kill()
+    for step in (1, 2):
+        job = started([lab.nodes[node]] * ranks, step, SOON, **variables)
+        job.save(step + 1, "ram")
+        job.close()
+
+
+@pytest.mark.parametrize("options", [{}, {"agent": False}], ids=["agents", "no agents"])
+def test_start_on_one_node_does_not_displace_a_live_job(lab, options):
+    started(lab.nodes[:2]).close()
+    job = started(lab.nodes[:2], options=options)
+    job.save(100, "disk")
+    for node in lab.nodes[1:3]:
+        Job([node]).refuses(["live"], lab.run, **SOON)
+    job.save(200, "disk")
+    job.close()
 
 
 @pytest.mark.parametrize("options", [{}, {"agent": False}], ids=["agents", "no agents"])

@@ -173,7 +173,10 @@ class Nodes:
         def choose(sights: list[dict[str, Any]]) -> dict[str, Any]:
             seen = [dataclasses.replace(node, **sights[rank]) for rank, node in nodes.items()]
             if len(seen) == 1:
-                seen = [dataclasses.replace(seen[0], needs_ram=place.needs_ram())]
+                needs_ram, is_locked = place.needs_ram(), place.is_locked_by_agents()
+                seen = [
+                    dataclasses.replace(seen[0], needs_ram=needs_ram, is_locked_by_agents=is_locked)
+                ]
             chosen = plan.choose(seen, _is_staged(place))
             is_local = place.agent in ("none", "job", "off") and not place.bucket
             if is_local and chosen.action != "refuse" and not self._fresh:

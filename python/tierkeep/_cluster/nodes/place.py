@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from tierkeep._base._files import has_steps, nearest, read, replace
+from tierkeep._base._files import has_steps, is_locked, nearest, read, replace
 from tierkeep._base.settings._address import is_url
 from tierkeep._tierkeep import agent_peers, folder_of, is_local_folder, node_facts, settings_for
 
@@ -22,6 +22,8 @@ AgentKind = Literal["off", "none", "lone", "mesh", "unknown", "job"]
 MARKER = "_job_agents"
 #: How that id begins if all nodes share the folder. The core knows this too (`config/job.rs`).
 SHARED = "shared-"
+#: An agent writes only its pid into a rank's lock. A trainer writes a lease, which is longer.
+_PID_BYTES_MAX = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +115,11 @@ class Place:
         """
         return self.has_disk and has_steps(self.ram_dir) and _is_full(Path(self.home))
 
+    def is_locked_by_agents(self) -> bool:
+        """Whether a job's own agent on any node has a rank of this run in a shared folder."""
+        locks = Path(self.home, "_locks").glob("rank-*")
+        return self.is_marked_as_shared and any(map(_is_locked_by_agent, locks))
+
     def mark(self, folder_id: str | None) -> None:
         """Notes that the run uses its own agents or, with None, installed ones."""
         marker = Path(self.home, MARKER)
@@ -123,6 +130,15 @@ class Place:
             is_outdated = self.is_marked_as_shared and not folder_id.startswith(SHARED)
             if is_outdated or not read(marker):
                 replace(marker, folder_id)
+
+
+def _is_locked_by_agent(lock: Path) -> bool:
+    # Does not open a trainer's lock, because closing it would release this process's own.
+    with contextlib.suppress(OSError):
+        if lock.stat().st_size <= _PID_BYTES_MAX:
+            with lock.open("r+b") as file:
+                return is_locked(file)
+    return False
 
 
 def _is_unreadable(file: Path) -> bool:

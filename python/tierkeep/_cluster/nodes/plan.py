@@ -48,6 +48,8 @@ class Node:
     sees_locks: bool = True
     #: For the only node of a job: `Place.needs_ram`.
     needs_ram: bool = False
+    #: For the only node of a job: `Place.is_locked_by_agents`.
+    is_locked_by_agents: bool = False
 
 
 def _hosts(nodes: Iterable[Node]) -> str:
@@ -92,6 +94,9 @@ def choose(nodes: list[Node], is_staged: bool) -> Plan:
         why = f"the disk of {first.host} is full"
     elif len(nodes) > 1 and all(_may_get_agents(node.place, first) for node in nodes):
         return Plan("own_agents", is_shared=True, is_optional=True)
+    elif nodes[0].is_locked_by_agents and _may_get_agents(first, first):
+        # Only an agent can take over a rank from an agent on another node.
+        return Plan("own_agents", "the agents of the last start still run", is_shared=True)
     elif any(node.place.folder_id and not node.place.is_marked_as_shared for node in nodes):
         why = "the run's last start had them"
     else:
