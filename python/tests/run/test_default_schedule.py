@@ -380,17 +380,7 @@ dist.destroy_process_group()
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "rank"),
-    [
-        ("plain", 0),
-        ("object", 0),
-        ("dataset", 0),
-        ("change", 0),
-        pytest.param(
-            "change",
-            1,
-            marks=pytest.mark.xfail(strict=True, reason="the core reads only rank 0's tags"),
-        ),
-    ],
+    [("plain", 0), ("object", 0), ("dataset", 0), ("change", 0), ("change", 1)],
 )
 def test_two_ranks_resume_from_their_last_step_only_if_both_have_checked_it(run, case, rank):
     """`rank` has no time for its checks, or changes its weights after the loop."""

@@ -90,7 +90,10 @@ class Closer:
         """
         session, saved = self._session, self.saves.saved_step()
         try:
-            self.save_pending_step()
+            unsaved = self._schedule.unsaved
+            is_unchanged = not unsaved.is_pending() or self._can_resume_pending_step()
+            if unsaved.agree(is_unchanged=is_unchanged) and unsaved.is_pending():
+                self._save_pending_step()
             left = self.left_step.take(self._restorer.newest_step, saved) or self._take_changed()
             if left is None:
                 return
@@ -106,13 +109,15 @@ class Closer:
                 raise
             logger.warning("the last step, %d, is not saved: %s", self._restorer.newest_step, error)
 
-    def save_pending_step(self) -> None:
-        """Saves the newest step that was not due, if the run can resume from it."""
+    def _can_resume_pending_step(self) -> bool:
+        return self._schedule.unsaved.is_unchanged() and not self._has_unused_gradients()
+
+    def _save_pending_step(self) -> None:
+        """Saves the newest step that was not due, as one that the run resumes from."""
         unsaved = self._schedule.unsaved
-        if unsaved.is_pending() and unsaved.is_unchanged() and not self._has_unused_gradients():
-            with unsaved.random_numbers():
-                last = unsaved.take()
-                self._saver.save(last.step, last.state, last.metrics, ())
+        with unsaved.random_numbers():
+            last = unsaved.take()
+            self._saver.save(last.step, last.state, last.metrics, ())
 
     def catch_up(self) -> None:
         """Before a call that needs the newest step, or replaces it. Of several ranks, only one may
@@ -121,7 +126,8 @@ class Closer:
         session, unsaved = self._session, self._schedule.unsaved
         if session.world_size == 1 and session.is_usable and unsaved.is_between_steps():
             with contextlib.suppress(FencedError):
-                self.save_pending_step()
+                if unsaved.is_pending() and self._can_resume_pending_step():
+                    self._save_pending_step()
 
     def give_way(self, run: str) -> None:
         """Before a restore of `run` by this Checkpointer or by another one."""
@@ -144,6 +150,9 @@ class Closer:
             advice = "call save(step, state) after the loop"
         elif not unsaved.is_unchanged():
             why = "weights, a loader or another part of the state changed after step %d"
+            advice = "use Checkpointer.loop, or call save(step, state) right after that step"
+        elif not self._has_unused_gradients():
+            why = "another rank has not shown that its state is unchanged since step %d"
             advice = "use Checkpointer.loop, or call save(step, state) right after that step"
         else:
             why = "training has ended at step %d with gradients that no optimizer has used"

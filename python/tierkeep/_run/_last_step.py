@@ -9,11 +9,13 @@ Such a script does not say which step is its last, so a clean close saves the ne
   (`_left_step`).
 - That check ends for good when it has taken too much of the job's time.
 - It has the global random numbers of that step, whatever an evaluation has drawn since.
-- No rank waits for another one, because a rank may have saved the step itself.
+- The core reads only rank 0's tags, so that rank waits for the checks of the others. They wait for
+  no rank, because one may have saved the step itself, and be waiting for their shards.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import threading
 import time
@@ -22,9 +24,12 @@ from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 from tierkeep._base.settings._checks import numbers
+from tierkeep._cluster.ranks.group import Group
+from tierkeep._cluster.ranks.store import until
+from tierkeep._run import _stop
 from tierkeep._run._left_step import Left
 from tierkeep._run._restorer import Restorer
-from tierkeep._run._session import Session
+from tierkeep._run._session import IDLE_SECONDS, Session
 from tierkeep._state import _rng
 from tierkeep._state._witnesses import Look, Witnesses
 
@@ -35,6 +40,8 @@ logger = logging.getLogger("tierkeep")
 _CHECK_SECONDS, _CHECK_SHARE = 10.0, 0.01
 # The host does not see a device's time, so it assumes this speed.
 _DEVICE_BYTES_A_SECOND = 4e11
+# How often rank 0 asks whether a rank that it waits for is lost.
+_LOSS_SECONDS = 2.0
 
 
 class _Unsaved(NamedTuple):
@@ -58,6 +65,10 @@ class LastStep:
         self._opened_at, self._spent_s = time.monotonic(), 0.0
         self._has_time = True
         self._unsaved: _Unsaved | None = None
+        self._attempt: str | None = None
+        #: They count the ranks that have closed, and those of them that have no changed step.
+        self._closed: Group | None = None
+        self._unchanged: Group | None = None
 
     def note(
         self, to_save: Callable[[], Any], metrics: Mapping[str, float | None] | None, watched: Any
@@ -73,6 +84,38 @@ class LastStep:
         step, updates = restorer.newest_step, restorer.gradients.updates()
         rng, thread = _rng.imported_states(), threading.get_ident()
         self._unsaved = _Unsaved(step, to_save, metrics, watched, look, updates, rng, thread)
+        if len(self._session.settings["savers"]) == self._session.world_size > 1:
+            self._find_groups()
+
+    def _find_groups(self) -> None:
+        """A group keeps its store, even if the script ends the process group before it closes."""
+        session = self._session
+        if session.opened is not None and session.opened.attempt_name() != self._attempt:
+            self._attempt = session.opened.attempt_name()
+            self._closed, self._unchanged = session.group("closed"), session.group("unchanged")
+
+    def agree(self, *, is_unchanged: bool) -> bool:
+        """All ranks call this at a clean close, also without a pending step. Returns
+        `is_unchanged`, but on rank 0 only if all ranks have reported that.
+        """
+        closed, unchanged, self._closed = self._closed, self._unchanged, None
+        if closed is None or unchanged is None:
+            return is_unchanged
+        handle = self._session.handle
+        if self._attempt != handle.attempt_name():
+            return is_unchanged  # The script has restored since.
+        if is_unchanged:
+            unchanged.check_in()
+        closed.check_in()
+        if closed.rank != 0 or not is_unchanged or not self.is_pending():
+            return is_unchanged
+        with contextlib.suppress(RuntimeError):  # The store has ended.
+            for _ in range(int(IDLE_SECONDS / _LOSS_SECONDS)):
+                is_over = until(closed.have_all_checked_in, _LOSS_SECONDS, backoff=0.01)
+                if is_over or _stop.is_requested() or handle.find_loss([]) is not None:
+                    break
+            return unchanged.have_all_checked_in()
+        return False
 
     def _look(self, watched: Any) -> Look | None:
         gradients = self._restorer.gradients
