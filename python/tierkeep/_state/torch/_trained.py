@@ -268,20 +268,31 @@ def _checksums(tensors: dict[str, Any]) -> dict[str, _Checksums]:
     parts = {name: local for name, one in tensors.items() if (local := local_part(one)) is not None}
     rows = [(local, _order(local)) for local in parts.values()]
     found = {name: _Checksums(_shapes(tensor), None, [], {}) for name, tensor in tensors.items()}
+    buffers: dict[Any, Any] = {}
     for name, (local, order), own in zip(parts, rows, _sums(rows), strict=True):
-        sums = {local.dtype: own, **_sums_of_casts(local, order)}
+        sums = {local.dtype: own, **_sums_of_casts(local, order, buffers)}
         found[name] = _Checksums(found[name].shapes, local.dtype, order, sums)
     return found
 
 
-def _sums_of_casts(local: Any, order: list[int]) -> dict[Any, Any]:
-    """A cast that loses bits cannot be undone, and must not hide a write."""
+def _sums_of_casts(local: Any, order: list[int], buffers: dict[Any, Any]) -> dict[Any, Any]:
+    """A cast that loses bits cannot be undone, and must not hide a write. `buffers` keeps memory
+    for each device between calls, because new pages take longer than the cast.
+    """
     torch = sys.modules["torch"]
     if not local.is_floating_point() or _encoded.is_composite(local):
         return {}
     others = {torch.float32, torch.bfloat16, torch.float16} - {local.dtype}
     narrow = [dtype for dtype in others if dtype.itemsize <= local.dtype.itemsize]
-    return {dtype: _sums([(local.to(dtype), order)])[0] for dtype in narrow}
+    source, sums = local.detach().permute(order), {}
+    for dtype in narrow:
+        size = local.numel() * dtype.itemsize
+        if len(buffers.get(local.device, ())) <= size:
+            buffers.pop(local.device, None)
+            buffers[local.device] = torch.empty(size + 4, dtype=torch.uint8, device=local.device)
+        cast = buffers[local.device][:size].view(dtype).view(source.shape).copy_(source)
+        [sums[dtype]] = _word_sums.of([cast])
+    return sums
 
 
 def _is_only_converted(local: Any, before: _Checksums) -> bool:
