@@ -1,4 +1,4 @@
-//! The loops that touch each byte of a save or a restore. Only the core uses them.
+//! The loops that touch each byte of a save, a restore or an export.
 //!
 //! They are a crate of their own because cargo sets the optimisation by crate, and these are fully
 //! optimised in every build. A generic or `#[inline]` function would be compiled with its caller, so no
@@ -6,6 +6,7 @@
 
 pub mod floats;
 pub mod fused;
+pub mod numbers;
 pub mod transpose;
 pub mod words;
 

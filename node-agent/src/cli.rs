@@ -497,6 +497,16 @@ pub(crate) struct Export {
     pub(crate) to: PathBuf,
     #[command(flatten)]
     pub(crate) which: CheckpointArgs,
+    /// Export the mean of these steps, as in 800,900,1000. They must be of one history.
+    ///
+    /// The sums are taken in f32. Integers, such as counters, are those of the newest step
+    #[arg(long, value_name = "STEPS", value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["step", "state", "merge"])]
+    pub(crate) average: Vec<u64>,
+    /// Export the mean of the last N steps that the run has kept, or of the last N up to --step
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(conflicts_with_all = ["average", "state", "merge"])]
+    pub(crate) average_last: Option<u16>,
     /// Export only this rank's tensors. By default, the export merges the tensors of all ranks, and fails if
     /// two ranks have different copies of the same weight
     #[arg(long, value_name = "N")]

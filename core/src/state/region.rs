@@ -190,7 +190,7 @@ impl Runs {
     /// The first byte of the box that lies at byte `at` of the whole tensor or after it.
     /// [`len`](Self::len) if there is none.
     #[must_use]
-    pub(crate) fn first_from(&self, at: u64) -> u64 {
+    pub fn first_from(&self, at: u64) -> u64 {
         if self.is_empty() {
             return 0;
         }

@@ -1,24 +1,32 @@
 //! Reads each rank's payload once from start to end, checks every chunk that it needs, and writes the bytes
 //! to their places in the file.
 
+use std::ops::Range;
+
 use tierkeep::{restore::shard::ShardReader, tier::Payload, util::buffer::AlignedBuf};
 
 use super::{
-    Place,
-    cast::cast,
+    Place, average, cast,
     output::{Output, Piece, Sink},
     rearrange,
 };
-use crate::{
-    exit::{FAILED, Failure},
-    progress::Bar,
-};
+use crate::{exit::Failure, progress::Bar};
 
-/// One piece of a tensor. The tensor begins at byte `base` of the file.
+/// Some bytes of a tensor, as it was saved.
+pub(super) struct Window<'a> {
+    pub(super) output: &'a Output,
+    pub(super) bytes: Range<u64>,
+}
+
+/// Takes the index of a window, some of its bytes, and their position in the tensor.
+pub(super) type WindowSink<'a> = &'a mut dyn FnMut(usize, &[u8], u64) -> Result<(), Failure>;
+
+/// The part of a piece that is in a window.
 struct Job<'a> {
+    window: usize,
     piece: &'a Piece,
-    base: u64,
-    output: &'a Output,
+    /// First byte in the payload and the one after the last.
+    at: [u64; 2],
 }
 
 /// Writes the tensors, each at the given byte of the file.
@@ -51,78 +59,68 @@ fn copy(
     tensors: &[(&Output, u64)],
     write: Sink<'_>,
 ) -> Result<(), Failure> {
-    let all = tensors.iter().flat_map(|(output, base)| {
-        output.pieces.iter().map(|piece| Job { piece, base: *base, output })
+    let whole = tensors.iter().map(|(output, _)| Window { output, bytes: 0..u64::MAX });
+    read_windows(sources, &whole.collect::<Vec<_>>(), &mut |index, bytes, at| {
+        let (output, base) = tensors[index];
+        let types = output.cast_from.and_then(cast::float_of).zip(cast::float_of(output.dtype));
+        let Some((from, to)) = types else { return write(bytes, base + at) };
+        let made = cast::numbers_of(output, bytes, from, to)?;
+        write(&made, base + at / from.bytes() as u64 * to.bytes() as u64)
+    })?;
+    average::write(tensors, write)
+}
+
+/// Gives `sink` each byte of the windows once, in the order of the payloads.
+pub(super) fn read_windows(
+    sources: &[ShardReader],
+    windows: &[Window<'_>],
+    sink: WindowSink<'_>,
+) -> Result<(), Failure> {
+    let all = windows.iter().enumerate().flat_map(|(window, Window { output, bytes })| {
+        output.pieces.iter().map(move |piece| {
+            let at = [bytes.start, bytes.end].map(|at| piece.at[0] + piece.runs.first_from(at));
+            Job { window, piece, at }
+        })
     });
-    let mut jobs: Vec<Job<'_>> = all.collect();
-    jobs.sort_by_key(|job| (job.piece.source, job.piece.at));
-    let mut worker = Worker { write };
+    let mut jobs: Vec<Job<'_>> = all.filter(|job| job.at[0] < job.at[1]).collect();
+    jobs.sort_by_key(|job| (job.piece.source, job.at));
     for jobs in jobs.chunk_by(|a, b| a.piece.source == b.piece.source) {
-        worker.source(&sources[jobs[0].piece.source], jobs)?;
+        read_source(&sources[jobs[0].piece.source], jobs, sink)?;
     }
     Ok(())
 }
 
-struct Worker<'a> {
-    write: Sink<'a>,
-}
-
-impl Worker<'_> {
-    /// Writes the pieces that come from one payload. `jobs` are in the payload's order.
-    fn source(&mut self, source: &ShardReader, jobs: &[Job<'_>]) -> Result<(), Failure> {
-        let info = &source.manifest().payload;
-        let payload = source.payload();
-        let mut buffer = AlignedBuf::new(1);
-        let mut done = 0;
-        for chunk in 0..info.chunks.len() {
-            let begin = chunk as u64 * info.chunk_bytes;
-            let end = begin + info.chunk_len(chunk);
-            // Pieces of one payload do not overlap, so their ends rise too.
-            done += jobs[done..].iter().take_while(|j| j.piece.at[1] <= begin).count();
-            let here: Vec<_> = jobs[done..].iter().take_while(|j| j.piece.at[0] < end).collect();
-            if here.is_empty() {
-                continue;
-            }
-            let len = usize::try_from(end - begin).unwrap_or(usize::MAX);
-            let bytes = payload.block(begin, len, &mut buffer)?;
-            for job in here {
-                let [from, to] = job.piece.at;
-                let from_here = from.max(begin);
-                let to_here = to.min(end);
-                let part = |at: u64| usize::try_from(at - begin).unwrap_or(usize::MAX);
-                self.put(job, from_here - from, &bytes[part(from_here)..part(to_here)])?;
+/// Reads the pieces that come from one payload. `jobs` are in the payload's order.
+fn read_source(
+    source: &ShardReader,
+    jobs: &[Job<'_>],
+    sink: WindowSink<'_>,
+) -> Result<(), Failure> {
+    let info = &source.manifest().payload;
+    let payload = source.payload();
+    let mut buffer = AlignedBuf::new(1);
+    let mut done = 0;
+    for chunk in 0..info.chunks.len() {
+        let begin = chunk as u64 * info.chunk_bytes;
+        let end = begin + info.chunk_len(chunk);
+        done += jobs[done..].iter().take_while(|j| j.at[1] <= begin).count();
+        // The names of a tied tensor have the same bytes, so their windows may overlap.
+        let begun = jobs[done..].iter().take_while(|j| j.at[0] < end);
+        let here: Vec<_> = begun.filter(|j| j.at[1] > begin).collect();
+        if here.is_empty() {
+            continue;
+        }
+        let len = usize::try_from(end - begin).unwrap_or(usize::MAX);
+        let bytes = payload.block(begin, len, &mut buffer)?;
+        for job in here {
+            let mut left = job.at[0].max(begin)..job.at[1].min(end);
+            while !left.is_empty() {
+                let (to, together) = job.piece.runs.place(left.start - job.piece.at[0]);
+                let len = together.min(left.end - left.start);
+                sink(job.window, &bytes[(left.start - begin) as usize..][..len as usize], to)?;
+                left.start += len;
             }
         }
-        Ok(())
     }
-
-    /// Writes `bytes`, which begin at byte `at` of the job's piece.
-    fn put(&mut self, job: &Job<'_>, mut at: u64, mut bytes: &[u8]) -> Result<(), Failure> {
-        while !bytes.is_empty() {
-            let (to, together) = job.piece.runs.place(at);
-            let len = usize::try_from(together).unwrap_or(usize::MAX).min(bytes.len());
-            let (now, rest) = bytes.split_at(len);
-            match job.output.cast_from {
-                None => (self.write)(now, job.base + to)?,
-                Some(from) => {
-                    let into = job.output.dtype;
-                    let made = cast(now, from, into).map_err(|number| too_large(job, number))?;
-                    let to = to / u64::from(from.bits()) * u64::from(into.bits());
-                    (self.write)(&made, job.base + to)?;
-                }
-            }
-            at += len as u64;
-            bytes = rest;
-        }
-        Ok(())
-    }
-}
-
-fn too_large(job: &Job<'_>, number: f64) -> Failure {
-    let Output { name, dtype, .. } = job.output;
-    Failure::own(
-        FAILED,
-        format!("{name} has {number}, which is infinite as {dtype}"),
-        "use --dtype bf16, which has the range of f32, or exclude the tensor with --keep-dtype",
-    )
+    Ok(())
 }

@@ -1,14 +1,17 @@
 //! Writes floats as another type than the checkpoint has.
 
-use std::collections::{HashMap, HashSet};
+use std::{
+    borrow::Cow,
+    collections::{HashMap, HashSet},
+};
 
-use half::{bf16, f16};
 use tierkeep::{state::dtype::Dtype, util::glob};
+use tierkeep_kernels::numbers;
 
 use super::{listed, output::Output, record::Model};
 use crate::{
     cli::{self, Float},
-    exit::{Failure, NOT_FOUND, print_line},
+    exit::{FAILED, Failure, NOT_FOUND, print_line},
 };
 
 impl Float {
@@ -94,68 +97,32 @@ pub(super) fn convert(output: &mut Output, to: Dtype) {
     output.dtype = to;
 }
 
-/// Converts the numbers, rounded to the nearest.
-///
-/// # Errors
-/// The first finite number that would become infinite.
-pub(super) fn cast(bytes: &[u8], from: Dtype, to: Dtype) -> Result<Vec<u8>, f64> {
-    let mut made = Vec::with_capacity(bytes.len() * to.bits() as usize / from.bits() as usize);
-    let mut put = |number: f64| {
-        #[allow(clippy::cast_possible_truncation)] // Rounds to the nearest.
-        let single = number as f32;
-        let is_finite = match to {
-            // Convert to f32 first, as torch does, because `from_f64` ignores the lower half of the bits.
-            Dtype::BF16 => {
-                let number = bf16::from_f32(single);
-                made.extend_from_slice(&number.to_le_bytes());
-                number.is_finite()
-            }
-            Dtype::F16 => {
-                let number = f16::from_f32(single);
-                made.extend_from_slice(&number.to_le_bytes());
-                number.is_finite()
-            }
-            _ => {
-                made.extend_from_slice(&single.to_le_bytes());
-                single.is_finite()
-            }
-        };
-        if is_finite || !number.is_finite() { Ok(()) } else { Err(number) }
-    };
-    match from {
-        Dtype::F64 => numbers(bytes).try_for_each(|b| put(f64::from_le_bytes(b)))?,
-        Dtype::F32 => numbers(bytes).try_for_each(|b| put(f32::from_le_bytes(b).into()))?,
-        Dtype::F16 => numbers(bytes).try_for_each(|b| put(f16::from_le_bytes(b).into()))?,
-        _ => numbers(bytes).try_for_each(|b| put(bf16::from_le_bytes(b).into()))?,
+/// The type of the numbers, or of the two parts of complex ones.
+pub(super) fn float_of(dtype: Dtype) -> Option<numbers::Float> {
+    match dtype {
+        Dtype::F16 | Dtype::C32 => Some(numbers::Float::F16),
+        Dtype::BF16 => Some(numbers::Float::BF16),
+        Dtype::F32 | Dtype::C64 => Some(numbers::Float::F32),
+        Dtype::F64 | Dtype::C128 => Some(numbers::Float::F64),
+        _ => None,
     }
-    Ok(made)
 }
 
-fn numbers<const N: usize>(bytes: &[u8]) -> impl Iterator<Item = [u8; N]> {
-    bytes.as_chunks::<N>().0.iter().copied()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn of(numbers: &[f32]) -> Vec<u8> {
-        numbers.iter().flat_map(|number| number.to_le_bytes()).collect()
+/// Converts some numbers of `output`.
+pub(super) fn numbers_of<'a>(
+    output: &Output,
+    bytes: &'a [u8],
+    from: numbers::Float,
+    to: numbers::Float,
+) -> Result<Cow<'a, [u8]>, Failure> {
+    if from == to {
+        return Ok(bytes.into());
     }
-
-    #[test]
-    fn float_cast_rounds_to_nearest_and_fails_on_overflow() {
-        let numbers = [1.0, -2.5, 1.005, f32::INFINITY, f32::MIN_POSITIVE];
-        let small = cast(&of(&numbers), Dtype::F32, Dtype::BF16).unwrap();
-        let back = cast(&small, Dtype::BF16, Dtype::F32).unwrap();
-        assert_eq!(back, of(&[1.0, -2.5, 1.007_812_5, f32::INFINITY, f32::MIN_POSITIVE]));
-        // A number just above the middle between two that BF16 has.
-        let above = cast(&of(&[f32::from_bits(0x3f80_8001)]), Dtype::F32, Dtype::BF16).unwrap();
-        assert_eq!(above, [0x81, 0x3f]);
-        assert_eq!(cast(&of(&[1.0, 70_000.0]), Dtype::F32, Dtype::F16), Err(70_000.0));
-        let nan = cast(&of(&[f32::NAN]), Dtype::F32, Dtype::F16).unwrap();
-        assert!(f16::from_le_bytes([nan[0], nan[1]]).is_nan());
-        let large = 1e300_f64.to_le_bytes();
-        assert_eq!(cast(&large, Dtype::F64, Dtype::F32), Err(1e300));
-    }
+    numbers::convert(bytes, from, to).map(Cow::Owned).map_err(|number| {
+        Failure::own(
+            FAILED,
+            format!("{} has {number}, which is infinite as {}", output.name, output.dtype),
+            "use --dtype bf16, which has the range of f32, or exclude the tensor with --keep-dtype",
+        )
+    })
 }

@@ -23,10 +23,11 @@ pub(super) fn report(export: &Export<'_>, reader: &Reader) {
     let Ok(tree) = packed::unpacked_tree(&export.sources[0]) else { return };
     let args = export.args;
     let step = export.key.step.0;
+    let is_newest = args.which.step.is_none() && export.averaged.is_empty();
     if let Some(Value::Str(path)) = at(&tree, "trainer/state/best_model_checkpoint")
         && let Some(best) = path.rsplit('-').next().and_then(|number| number.parse().ok())
         && best != step
-        && args.which.step.is_none()
+        && is_newest
     {
         let request = ResumeRequest { step: Some(Step(best)), attempt: None, accept_older: false };
         let how = match reader.choose(&request) {
@@ -36,7 +37,7 @@ pub(super) fn report(export: &Export<'_>, reader: &Reader) {
         print_line(&format!(
             "warning: this is the newest step, {step}. The Trainer's best model is step {best}: {how}"
         ));
-    } else if args.which.step.is_none()
+    } else if is_newest
         && let Some((best, metric)) = reader.best_step()
         && best != step
     {

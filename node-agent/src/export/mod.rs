@@ -13,6 +13,7 @@
 
 mod adapters;
 mod assemble;
+mod average;
 mod cast;
 mod encoded;
 mod expression;
@@ -33,7 +34,7 @@ mod torch;
 mod trainer;
 mod weights;
 
-use std::{collections::BTreeSet, fs::File, io, os::unix::ffi::OsStrExt as _, path::Path};
+use std::{collections::BTreeSet, fs::File, io, os::unix::ffi::OsStrExt as _, path::Path, rc::Rc};
 
 use serde::Serialize;
 use tierkeep::{
@@ -42,7 +43,7 @@ use tierkeep::{
     ids::Rank,
     restore::{
         gather,
-        reader::{Purpose, Reader},
+        reader::{Purpose, Reader, StepInfo},
         shard::ShardReader,
     },
     state::region::path_of,
@@ -58,7 +59,7 @@ use self::{
     plan::{Plan, TensorSelection, plan},
 };
 use crate::{
-    cli,
+    cli, commands,
     context::{Context, choose},
     exit::{FAILED, Failure, NOT_FOUND, OK, USAGE, print_line},
     text,
@@ -79,6 +80,8 @@ const MODEL: &str = "model";
 struct Data<'a> {
     step: u64,
     attempt: u32,
+    /// The steps of which the export is the mean.
+    averaged: Vec<u64>,
     to: String,
     format: &'static str,
     bytes: u64,
@@ -104,6 +107,8 @@ struct Export<'a> {
     key: CheckpointKey,
     sources: Vec<ShardReader>,
     models: Vec<record::Model>,
+    /// The steps of a mean, of which `key` is the last.
+    averaged: Vec<Rc<average::Step>>,
 }
 
 enum Outcome {
@@ -137,7 +142,15 @@ pub(crate) fn run(context: &mut Context<'_>, args: &cli::Export) -> Result<i32, 
     let card =
         args.downloaded.as_deref().or(args.config.as_deref()).map(model_card::files).transpose()?;
     let mut reader = context.open()?;
-    let (key, savers) = choose(&mut reader, &args.which, Purpose::Read)?;
+    let step = args.average.iter().max().copied().or(args.which.step);
+    let which = cli::CheckpointArgs { step, attempt: args.which.attempt };
+    let (key, savers) = choose(&mut reader, &which, Purpose::Read)?;
+    let open = |info: StepInfo| -> Result<_, Failure> {
+        let sources = sources(context, args, &reader, &info.key, &commands::savers(&info))?;
+        Ok(Rc::new(average::Step { key: info.key, sources }))
+    };
+    let averaged = average::choose(&reader, args, &key)?.into_iter().map(open);
+    let averaged = averaged.collect::<Result<_, _>>()?;
     let sources = sources(context, args, &reader, &key, &savers)?;
     // Without one of these flags, the user expects a model, and would get the bytes of files.
     let wants_bytes = args.raw
@@ -156,7 +169,7 @@ pub(crate) fn run(context: &mut Context<'_>, args: &cli::Export) -> Result<i32, 
         return Err(Failure::own(USAGE, why, hint));
     }
     let models = if args.raw { Vec::new() } else { record::models(&sources[0])? };
-    let export = Export { args, key, sources, models };
+    let export = Export { args, key, sources, models, averaged };
     let outcome = match format {
         _ if args.state => state::write(&export, format, card)?,
         Format::Folder => export.folder(card)?,
@@ -185,7 +198,7 @@ impl Export<'_> {
 
     /// Plans at least one tensor, and no weight in which ranks differ. `is_model`: all tensors are a model's.
     fn plan(&self, wanted: &TensorSelection<'_>, is_model: bool) -> Result<Plan, Failure> {
-        let plan = plan(&self.sources, wanted)?;
+        let mut plan = plan(&self.sources, wanted)?;
         if plan.outputs.is_empty() {
             let below = wanted.prefix.map(|prefix| format!(" below {prefix}")).unwrap_or_default();
             return Err(Failure::own(
@@ -198,6 +211,7 @@ impl Export<'_> {
                 ),
             ));
         }
+        average::add_terms(&mut plan, &self.averaged, wanted)?;
         let differs =
             |o: &&Output| plan.differences.contains(&o.stored.1) && is_weight(o, is_model);
         let weights: Vec<&str> =
@@ -221,7 +235,9 @@ impl Export<'_> {
             Format::Torch => torch::write(&self.sources, Pickle::flat(&outputs)?, place),
             _ => weights::write(&self.sources, &outputs, place),
         })?;
-        print_line("note: the export has only tensors; --state exports the other values too");
+        if self.averaged.is_empty() {
+            print_line("note: the export has only tensors; --state exports the other values too");
+        }
         Ok(Outcome::Written(
             if format == Format::Torch { "torch" } else { "safetensors" },
             plan,
@@ -248,6 +264,9 @@ impl Export<'_> {
             return Ok(Outcome::ForPython(task));
         }
         model::write(self, model, &mut plan, card, &mut folder)?;
+        if !self.averaged.is_empty() {
+            average::write_card(&mut folder, &self.averaged)?;
+        }
         Ok(Outcome::Written("safetensors", plan, folder.finish()?))
     }
 
@@ -284,6 +303,7 @@ impl Export<'_> {
             let data = Data {
                 step: key.step.0,
                 attempt: key.attempt.number,
+                averaged: self.averaged.iter().map(|step| step.key.step.0).collect(),
                 to,
                 format,
                 bytes,
@@ -296,7 +316,11 @@ impl Export<'_> {
         } else {
             let count = text::count(plan.outputs.len(), "tensor");
             let to = text::safe(&to);
-            writeln!(context.out, "{key}: {count}, {} written to {to}", text::bytes(bytes))?;
+            let what = match &*self.averaged {
+                [] => key.to_string(),
+                steps => average::in_words(steps),
+            };
+            writeln!(context.out, "{what}: {count}, {} written to {to}", text::bytes(bytes))?;
             for file in files {
                 writeln!(context.out, "  {}", text::safe(file))?;
             }

@@ -298,6 +298,11 @@ fn write_adapters(
         )?;
         plan.outputs.extend(own);
     }
+    if export.averaged.len() > 1 {
+        print_line(
+            "note: each factor of the adapter is averaged, which is not the mean of the merged models",
+        );
+    }
     if model.active.len() > 1 {
         print_line(&format!(
             "warning: the model uses several adapters, so load all of them: {}",

@@ -7,7 +7,7 @@ use tierkeep::{
     state::{dtype::Dtype, region::Runs},
 };
 
-use super::expression::Expression;
+use super::{average::Term, expression::Expression};
 use crate::exit::Failure;
 
 /// One tensor of the file.
@@ -29,6 +29,8 @@ pub(super) struct Output {
     pub(super) cast_from: Option<Dtype>,
     /// In place of `pieces`: how it is made of other tensors.
     pub(super) rearranged: Option<Rearranged>,
+    /// In place of `pieces`: the tensors of which it is the mean.
+    pub(super) mean_of: Rc<[Term]>,
 }
 
 /// Bytes of one rank's payload that belong to a tensor.

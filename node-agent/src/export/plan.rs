@@ -202,6 +202,7 @@ fn output(
         is_tied,
         cast_from,
         rearranged: None,
+        mean_of: [].into(),
     };
     let mut seen: BTreeSet<Region> = BTreeSet::new();
     for (source, entry) in parts.iter().filter(|(_, e)| e.at[0] < e.at[1]) {

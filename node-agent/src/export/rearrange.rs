@@ -29,7 +29,7 @@ pub(super) fn outputs(entry: &Entry, mut inputs: Vec<Output>) -> Option<Vec<Outp
     if matches!(entry.of, Expression::Tensor(_)) {
         return (bytes == first.bytes).then(|| vec![first]);
     }
-    (first.bytes, first.pieces) = (bytes, Vec::new());
+    (first.bytes, first.pieces, first.mean_of) = (bytes, Vec::new(), [].into());
     let elements = bytes.checked_div(u64::from(first.dtype.bits() / 8))?;
     let inputs: Rc<[Output]> = inputs.into();
     let slice = |index: u64| {

@@ -26,6 +26,7 @@ _WEIGHTS = [
     for stem in ("model", "diffusion_pytorch_model")
     for ending in (".safetensors", "-?????-of-?????.safetensors", ".safetensors.index.json")
 ]
+_CARD = "README.md"
 # If this stayed beside a merged model, transformers would apply the adapter a second time.
 _ADAPTER = "adapter_config.json"
 
@@ -120,9 +121,13 @@ def _send(folder: str, repository: Repository) -> int:
             print(f"note: {repository} is new, and private", file=sys.stderr)
         if repository.branch:
             hub.create_branch(repository.name, branch=repository.branch, exist_ok=True)
-        if os.path.exists(os.path.join(folder, _ADAPTER)):
+        names = {_ADAPTER, _CARD}.intersection(os.listdir(folder))
+        if names:
             there = hub.list_repo_files(repository.name, revision=repository.branch)
-            if set(there).intersection(_WEIGHTS):
+            if _CARD in names and _CARD in there:
+                os.remove(os.path.join(folder, _CARD))
+                print(f"warning: {repository} has a {_CARD}, which stays as it is", file=sys.stderr)
+            if _ADAPTER in names and set(there).intersection(_WEIGHTS):
                 why = f"{repository} has a complete model, which this adapter would replace"
                 return _fail(_USAGE, why, "name another repository, or export with --merge")
         done = hub.upload_folder(

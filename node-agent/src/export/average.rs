@@ -1,0 +1,266 @@
+//! `--average` and `--average-last`: an export whose floats are the mean of several steps.
+//!
+//! The newest step decides names and files, and gives all other values. Each step has a plan of its own, so
+//! the steps may differ in their tiers and their sharding.
+//!
+//! # Invariants
+//!
+//! - All steps are of one history.
+//! - The sums are taken in f32 (f64 for tensors of that type), oldest step first, and rounded once.
+//! - Memory holds the sums of one batch, which may be a part of a tensor.
+
+use std::{collections::HashMap, ops::Range, rc::Rc};
+
+use tierkeep::{
+    format::paths::CheckpointKey,
+    restore::{
+        copy::history,
+        reader::{Reader, StepInfo},
+        shard::ShardReader,
+    },
+    state::dtype::Dtype,
+    util::text::shell_word,
+};
+use tierkeep_kernels::numbers;
+
+use super::{
+    assemble::{Window, read_windows},
+    cast,
+    folder::Folder,
+    listed,
+    output::{Output, Sink},
+    plan::{Plan, TensorSelection, plan},
+};
+use crate::{
+    cli,
+    exit::{FAILED, Failure, NOT_FOUND, USAGE, print_line},
+};
+
+/// The sums of one batch for each shard of a step, and in all. A batch reads whole chunks at its edges, so
+/// more shards need larger batches.
+const SHARD_BYTES: u64 = 16 << 20;
+const BATCH_BYTES: Range<u64> = 64 << 20..1 << 30;
+/// The most bytes of sums that are converted and written at a time.
+const WRITE_BYTES: usize = 1 << 20;
+const CARD: &str = "README.md";
+
+/// One of the checkpoints of a mean.
+#[derive(Debug)]
+pub(super) struct Step {
+    pub(super) key: CheckpointKey,
+    pub(super) sources: Vec<ShardReader>,
+}
+
+/// A tensor as one step has it.
+#[derive(Clone, Debug)]
+pub(super) struct Term {
+    step: Rc<Step>,
+    output: Output,
+}
+
+/// The steps that the arguments select, oldest first. The last one is `newest`. Empty without these flags.
+pub(super) fn choose(
+    reader: &Reader,
+    args: &cli::Export,
+    newest: &CheckpointKey,
+) -> Result<Vec<StepInfo>, Failure> {
+    if args.average.is_empty() && args.average_last.is_none() {
+        return Ok(Vec::new());
+    }
+    let mut steps = history(reader, newest)?;
+    let last = newest.step.0;
+    let numbers: Vec<String> = steps.iter().map(|info| info.key.step.0.to_string()).collect();
+    let lacks = |what: String| {
+        let why = format!("the history of step {last} has {what}");
+        let hint = format!(
+            "it has the steps {}; keep_last and keep_every make a job keep more, and `tierkeep ls {}` \
+             shows abandoned ones",
+            numbers.join(", "),
+            shell_word(&args.dest)
+        );
+        Failure::own(NOT_FOUND, why, hint)
+    };
+    if let Some(count) = args.average_last {
+        let older = steps.len().checked_sub(count.into());
+        steps.drain(..older.ok_or_else(|| lacks(format!("fewer than {count} steps")))?);
+    } else {
+        steps.retain(|info| args.average.contains(&info.key.step.0));
+        let is_missing = |step: &&u64| steps.iter().all(|info| info.key.step.0 != **step);
+        if let Some(step) = args.average.iter().find(is_missing) {
+            return Err(lacks(format!("no complete step {step}")));
+        }
+    }
+    if steps.len() < args.average.len() {
+        return Err(Failure::own(USAGE, "--average names a step twice", "name each step once"));
+    }
+    for info in steps.iter().filter(|info| info.non_finite) {
+        print_line(&format!("warning: {} has NaN or infinity, so the mean may too", info.key));
+    }
+    Ok(steps)
+}
+
+/// Makes the floats of `newest`, which is the plan of the last of `steps`, the mean of all of them.
+pub(super) fn add_terms(
+    newest: &mut Plan,
+    steps: &[Rc<Step>],
+    wanted: &TensorSelection<'_>,
+) -> Result<(), Failure> {
+    let Some(last) = steps.last() else { return Ok(()) };
+    let hint = "average other steps, or select other tensors with --prefix or --include";
+    let unlike = |step: &Step, name: &str, how: &str| {
+        let why = format!("cannot average {} and {}: {name} {how}", step.key, last.key);
+        Failure::own(FAILED, why, hint)
+    };
+    let mut terms = vec![Vec::new(); newest.outputs.len()];
+    for step in steps {
+        let own = plan(&step.sources, wanted)?;
+        newest.differences.extend(own.differences);
+        let mut own: HashMap<_, _> = own.outputs.into_iter().map(|o| (o.name.clone(), o)).collect();
+        for (Output { name, dtype, shape, .. }, terms) in newest.outputs.iter().zip(&mut terms) {
+            let output = own.remove(name).ok_or_else(|| unlike(step, name, "is in only one"))?;
+            if (&output.dtype, &output.shape) != (dtype, shape) {
+                let how = format!("is {} {:?} and {dtype} {shape:?}", output.dtype, output.shape);
+                return Err(unlike(step, name, &how));
+            }
+            terms.push(Term { step: step.clone(), output });
+        }
+        if let Some(name) = own.keys().min() {
+            return Err(unlike(step, name, "is in only one"));
+        }
+    }
+    let mut others = Vec::new();
+    for (output, terms) in newest.outputs.iter_mut().zip(terms) {
+        if cast::float_of(output.dtype).is_some() {
+            (output.mean_of, output.pieces) = (terms.into(), Vec::new());
+        } else if is_small_float(output.dtype) {
+            let why =
+                format!("cannot average {}, which is quantized as {}", output.name, output.dtype);
+            return Err(Failure::own(FAILED, why, hint));
+        } else {
+            others.push(&output.name);
+        }
+    }
+    if !others.is_empty() {
+        let names = listed(&others);
+        print_line(&format!("note: integers are those of step {}: {names}", last.key.step.0));
+    }
+    Ok(())
+}
+
+/// Such numbers have scales beside them, and the means of both would not fit together.
+fn is_small_float(dtype: Dtype) -> bool {
+    use Dtype::{F4, F6_E2M3, F6_E3M2, F8_E4M3, F8_E4M3FNUZ, F8_E5M2, F8_E5M2FNUZ, F8_E8M0};
+    [F4, F6_E2M3, F6_E3M2, F8_E4M3, F8_E4M3FNUZ, F8_E5M2, F8_E5M2FNUZ, F8_E8M0].contains(&dtype)
+}
+
+/// `the mean of steps 10, 20, 30`.
+pub(super) fn in_words(steps: &[Rc<Step>]) -> String {
+    let numbers: Vec<String> = steps.iter().map(|step| step.key.step.0.to_string()).collect();
+    format!("the mean of steps {}", numbers.join(", "))
+}
+
+/// Adds a model card that names the steps, unless the folder has one.
+pub(super) fn write_card(folder: &mut Folder, steps: &[Rc<Step>]) -> Result<(), Failure> {
+    let path = folder.path.join(CARD);
+    if path.exists() {
+        print_line(&format!("warning: {} exists, and stays as it is", path.display()));
+        return Ok(());
+    }
+    let text = format!(
+        "# Averaged weights\n\nThese weights are {} of one training run, exported with tierkeep.\n",
+        in_words(steps)
+    );
+    folder.add(CARD, |place| place.write(text.as_bytes(), 0))
+}
+
+/// Numbers of one tensor, and the place of their sums in a batch.
+struct Part<'a> {
+    output: &'a Output,
+    float: numbers::Float,
+    /// Where the tensor begins in the file.
+    base: u64,
+    numbers: Range<u64>,
+    sums: Range<usize>,
+}
+
+/// Writes those of the tensors that are means, each at the given byte.
+pub(super) fn write(tensors: &[(&Output, u64)], sink: Sink<'_>) -> Result<(), Failure> {
+    let mut means = Vec::new();
+    for (output, base) in tensors {
+        let Some(Term { step, output: saved }) = output.mean_of.last() else { continue };
+        let place = saved.pieces.first().map(|piece| (piece.source, piece.at));
+        means.extend(
+            cast::float_of(saved.dtype).map(|it| (place, *output, *base, it, saved.bytes, step)),
+        );
+    }
+    means.sort_by_key(|(place, ..)| *place);
+    let mut batch = Vec::new();
+    let mut sums = Vec::new();
+    let mut used = 0;
+    for (_, output, base, float, bytes, step) in means {
+        let most =
+            (step.sources.len() as u64 * SHARD_BYTES).clamp(BATCH_BYTES.start, BATCH_BYTES.end);
+        let size = float.of_sums().bytes() as u64;
+        let mut left = 0..bytes / float.bytes() as u64;
+        while !left.is_empty() {
+            let end = left.end.min(left.start + (most - used).div_ceil(size));
+            let full = used + (end - left.start) * size;
+            let at = used as usize..full as usize;
+            batch.push(Part { output, float, base, numbers: left.start..end, sums: at });
+            (left.start, used) = (end, full);
+            if used >= most {
+                write_batch(&std::mem::take(&mut batch), &mut sums, sink)?;
+                used = 0;
+            }
+        }
+    }
+    write_batch(&batch, &mut sums, sink)
+}
+
+fn write_batch(batch: &[Part<'_>], sums: &mut Vec<u8>, sink: Sink<'_>) -> Result<(), Failure> {
+    let Some(last) = batch.last() else { return Ok(()) };
+    sums.clear();
+    sums.resize(last.sums.end, 0);
+    let terms = &last.output.mean_of;
+    for (index, Term { step, .. }) in terms.iter().enumerate() {
+        let windows = batch.iter().map(|Part { output, float, numbers, .. }| {
+            let size = float.bytes() as u64;
+            let bytes = numbers.start * size..numbers.end * size;
+            Window { output: &output.mean_of[index].output, bytes }
+        });
+        let mut add = |window: usize, bytes: &[u8], at: u64| {
+            let Part { float, numbers, sums: place, .. } = &batch[window];
+            let first = (at / float.bytes() as u64 - numbers.start) as usize;
+            numbers::add(
+                &mut sums[place.clone()][first * float.of_sums().bytes()..],
+                bytes,
+                *float,
+            );
+            Ok(())
+        };
+        let read = read_windows(&step.sources, &windows.collect::<Vec<_>>(), &mut add);
+        read.map_err(|failure| unreadable(failure, step))?;
+    }
+    let count = u16::try_from(terms.len()).unwrap_or(u16::MAX);
+    for Part { output, float, base, numbers, sums: place } in batch {
+        let from = float.of_sums();
+        let to = cast::float_of(output.dtype).unwrap_or(*float);
+        let mut at = base + numbers.start * to.bytes() as u64;
+        for block in sums[place.clone()].chunks_mut(WRITE_BYTES) {
+            numbers::divide(block, *float, count);
+            let made = cast::numbers_of(output, block, from, to)?;
+            sink(&made, at)?;
+            at += made.len() as u64;
+        }
+    }
+    Ok(())
+}
+
+fn unreadable(failure: Failure, step: &Step) -> Failure {
+    let Failure::Core { error, .. } = failure else { return failure };
+    let hint = format!(
+        "if a running job has deleted {} meanwhile, export again, and keep such steps with `tierkeep pin`",
+        step.key
+    );
+    Failure::Core { error, hint: Some(hint) }
+}
