@@ -59,6 +59,7 @@ nav:
       - Test a resume: docs/guides/rehearse.md
   - Work with a run:
       - Work with a run: docs/start/runs.md
+      - Branch, skip data and average: docs/guides/experiments.md
       - Import and export: docs/guides/export.md
   - Clusters:
       - Buckets: docs/guides/buckets.md

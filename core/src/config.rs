@@ -446,7 +446,7 @@ pub fn ram_root(given: Option<&Path>) -> PathBuf {
 ///
 /// # Errors
 /// The path is empty or a mistyped URL, or there is no home directory.
-pub(crate) fn absolute(path: &Path) -> Result<PathBuf> {
+pub fn absolute(path: &Path) -> Result<PathBuf> {
     if path.as_os_str().is_empty() {
         return Err(Error::invalid(
             "the destination is empty: give the run's folder, such as ckpt/gpt",

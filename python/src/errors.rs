@@ -61,6 +61,7 @@ pub(crate) fn exception(py: Python<'_>, error: &Error) -> PyErr {
 pub(crate) fn spell_go_back(request: &str, call: Option<&str>, used: BTreeSet<String>) -> String {
     match request.parse::<Rollback>() {
         Ok(it) if it.is_in(&used) => advice::go_back(&format!("'{}'", it.again(&used)), call),
+        Ok(_) if request.contains(':') => advice::go_back(&format!("'{request}'"), call),
         _ => advice::go_back(request, call),
     }
 }
@@ -69,10 +70,10 @@ pub(crate) fn rollback(py: Python<'_>, text: &str) -> PyResult<Rollback> {
     text.parse().map_err(|why| invalid(py, format!("rollback_to = {text:?}: {why}")))
 }
 
-/// Checks a value of `rollback_to`, and returns its step.
+/// Checks a value of `rollback_to`, and returns its step and the steps to skip.
 #[pyfunction]
-pub(crate) fn rollback_step(py: Python<'_>, request: &str) -> PyResult<u64> {
-    Ok(rollback(py, request)?.step)
+pub(crate) fn rollback_steps(py: Python<'_>, request: &str) -> PyResult<(u64, u64)> {
+    rollback(py, request).map(|it| (it.step, it.skip))
 }
 
 /// The message for a `request` that is no longer pending.

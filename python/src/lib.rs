@@ -47,7 +47,7 @@ mod _tierkeep {
         command::command,
         compare::{are_disjoint, differing_tensors, match_plain},
         envelope::{KeyPair, encrypt},
-        errors::{repeat_notice, rollback_step, spell_go_back},
+        errors::{repeat_notice, rollback_steps, spell_go_back},
         events::Events,
         folder::{choose_folder, may_fall_back, view_folder},
         found::Found,

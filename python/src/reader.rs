@@ -112,6 +112,12 @@ impl Reader {
         Ok(step.map(|step| step.0))
     }
 
+    /// Whether the run's job is known to be alive.
+    fn is_running(&self, py: Python<'_>) -> PyResult<bool> {
+        let core = self.core.clone();
+        wait::apart(py, move || core.is_running(&core.attempts()?))
+    }
+
     /// A dict for every checkpoint of which a tier has a part, oldest first.
     fn steps<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
         let core = self.core.clone();

@@ -64,7 +64,7 @@ __all__ = [
     "repeat_notice",
     "replace_exit_code",
     "report_sigterm",
-    "rollback_step",
+    "rollback_steps",
     "settings_for",
     "size_in_bytes",
     "size_in_words",
@@ -276,6 +276,9 @@ class Reader:
 
     def latest_step(self, to_read: bool = False) -> int | None:
         """The newest complete step, even if it needs nodes that were not reached."""
+
+    def is_running(self) -> bool:
+        """Whether the run's job is known to be alive."""
 
     def steps(self) -> list[dict[str, Any]]:
         """Every checkpoint that any tier holds a part of, oldest first."""
@@ -613,7 +616,7 @@ def split_path(path: str) -> list[Any]:
     of its typed JSON.
     """
 
-def rollback_step(request: str) -> int: ...
+def rollback_steps(request: str) -> tuple[int, int]: ...
 def repeat_notice(request: str, remedy: str) -> str: ...
 def spell_go_back(request: str, call: str | None, used: set[str] = ...) -> str:
     """How the user of `call`, which is a `WayIn`'s value, passes `request` as `rollback_to`."""

@@ -15,6 +15,7 @@ pub(crate) mod head;
 pub(crate) mod hex;
 pub(crate) mod outline;
 pub mod replicated;
+pub mod script;
 mod seal;
 mod tensors;
 

@@ -30,7 +30,7 @@ use crate::{
         clock::{Clock, SystemClock},
         failed_saves::is_full,
         files::sweep_dead,
-        lock::{Ownership, is_held, start_lock_path},
+        lock::Ownership,
     },
 };
 
@@ -111,13 +111,7 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
     let attempts = reader.attempts()?;
     let lineage = lineage_of(&[disk], &found, &attempts)?;
     let newest = attempts.newest();
-    let live = match newest {
-        _ if spread.is_some() => reader.is_live(),
-        Some(record) if disk.kind() == TierKind::Disk => {
-            is_held(&start_lock_path(Path::new(&disk.address()), &record.attempt.id))?
-        }
-        _ => false,
-    };
+    let live = reader.is_running(&attempts)?;
     let is_own = |f: &&CheckpointListing| newest.is_some_and(|r| f.key.attempt.is(&r.attempt));
     let sealed_own = found.iter().filter(is_own).filter(|f| f.sealed()).map(|f| f.key.step).max();
     // In a bucket or a shared folder, no lock shows for certain whether the job runs. So treat unsealed

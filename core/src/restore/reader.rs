@@ -45,7 +45,10 @@ use crate::{
             address::{Options, is_url},
         },
     },
-    util::events::EventLog,
+    util::{
+        events::EventLog,
+        lock::{is_held, start_lock_path},
+    },
 };
 
 /// Read access to the tiers of one run.
@@ -239,6 +242,21 @@ impl Reader {
         disks.retain(|tier| tier.kind() == TierKind::Disk);
         attempts.rebuild_missing(&tiers, &survey(&disks)?)?;
         Ok(attempts)
+    }
+
+    /// Whether agents or a lock show that the run's newest start is alive. A bucket by itself shows neither.
+    ///
+    /// # Errors
+    /// The lock cannot be read.
+    pub fn is_running(&self, attempts: &Attempts) -> Result<bool> {
+        let disk = self.records();
+        match attempts.newest() {
+            _ if self.spread().is_some() => Ok(self.is_live()),
+            Some(record) if disk.kind() == TierKind::Disk => {
+                is_held(&start_lock_path(Path::new(&disk.address()), &record.attempt.id))
+            }
+            _ => Ok(false),
+        }
     }
 
     /// All checkpoints that the tiers list, the attempts, and the lineage.

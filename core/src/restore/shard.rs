@@ -201,7 +201,7 @@ impl ShardReader {
 
     /// The manifest's bytes, in the form without compression.
     #[must_use]
-    pub(crate) fn manifest_bytes(&self) -> &[u8] {
+    pub fn manifest_bytes(&self) -> &[u8] {
         &self.copies[0].bytes
     }
 

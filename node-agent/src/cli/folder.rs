@@ -81,10 +81,19 @@ pub(crate) struct Run {
     /// restarts resume from the newest checkpoint. To repeat a rollback, add any label to the step, as in
     /// `--rollback-to 500:again`.
     ///
+    /// `--rollback-to 500:skip=50` also leaves out the data of the next 50 steps.
+    ///
     /// With --folder, tierkeep moves the checkpoints and models of later steps to `.tierkeep/aside/` in that
     /// folder
     #[arg(long, value_name = "STEP", value_parser = rollback)]
     pub(crate) rollback_to: Option<String>,
+    /// Begin a new run as a branch of this other run, with its complete state. Once the new run has a
+    /// checkpoint, the flag has no effect. You cannot use this flag with --folder
+    #[arg(long, value_name = "PARENT", conflicts_with = "folder", value_parser = super::path())]
+    pub(crate) resume_from: Option<PathBuf>,
+    /// The step of --resume-from at which the branch begins [default: the newest]
+    #[arg(long, value_name = "N", requires = "resume_from")]
+    pub(crate) resume_step: Option<u64>,
     /// Apply the script's optimizer and scheduler settings even if tierkeep cannot be sure that you have
     /// changed them. You cannot use this flag with --folder.
     ///

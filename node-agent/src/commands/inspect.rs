@@ -6,7 +6,9 @@ use serde::Serialize;
 use tierkeep::{
     catalog::availability::ShardLook,
     error::Error,
-    format::manifest::{Meta, ShardManifest, TensorEntry, replicated::ReplicatedTensor},
+    format::manifest::{
+        Meta, ShardManifest, TensorEntry, replicated::ReplicatedTensor, script::Parent,
+    },
     restore::{
         gather::packed::{PackedReader, stored_tree, unpacked_tree},
         reader::{Overview, Reader, StepInfo},
@@ -17,7 +19,7 @@ use tierkeep::{
     util::text::shell_word,
 };
 
-use super::{Context, no_run, no_step, state_text, state_word};
+use super::{Context, branch_in_words, no_run, no_step, parent_of, state_text, state_word};
 use crate::{
     cli::Inspect,
     exit::{Failure, NOT_FOUND, OK, code_of, print_line, tier_name},
@@ -39,6 +41,7 @@ struct Data<'a> {
     pinned: bool,
     in_lineage: bool,
     resume: bool,
+    branch_of: Option<Parent>,
     bytes: u64,
     saved_unix_ms: u64,
     ranks: Vec<RankData<'a>>,
@@ -192,6 +195,9 @@ fn head(
         text::bytes(info.bytes()),
         text::count(info.shards.len(), "shard")
     )?;
+    if let Some(parent) = parent_of(reader, info) {
+        writeln!(out, "{}", branch_in_words(&parent))?;
+    }
     Ok(())
 }
 
@@ -325,6 +331,7 @@ fn data<'a>(
         pinned: info.pinned,
         in_lineage: info.in_lineage,
         resume,
+        branch_of: parent_of(reader, info),
         bytes: info.bytes(),
         saved_unix_ms: info.saved_unix_ms,
         ranks,

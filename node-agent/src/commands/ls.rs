@@ -5,12 +5,15 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use tierkeep::{
     catalog::availability::Availability,
-    format::{manifest::Meta, paths::CheckpointKey},
+    format::{
+        manifest::{Meta, script::Parent},
+        paths::CheckpointKey,
+    },
     restore::reader::{Overview, Reader, StepInfo},
     tier::TierKind,
 };
 
-use super::{Context, no_run, no_step, savers, state_text, state_word};
+use super::{Context, branch_in_words, no_run, no_step, parent_of, savers, state_text, state_word};
 use crate::{
     cli::Ls,
     exit::{Failure, OK, code_of, hint_for, print_line, tier_name},
@@ -25,6 +28,7 @@ struct Data {
     destination: String,
     tiers: Vec<TierData>,
     resume: Option<KeyData>,
+    branch_of: Option<Parent>,
     #[serde(rename = "passed_over")]
     skipped: Vec<String>,
     trouble: Vec<String>,
@@ -80,6 +84,8 @@ pub(super) fn run(context: &mut Context<'_>, args: &Ls) -> Result<i32, Failure> 
         return Err(no_run(context.dest));
     }
     let kept = reader.kept_for(&view.steps);
+    let newest = view.steps.iter().find(|info| Some(&info.key) == view.resume.as_ref());
+    let parent = newest.and_then(|info| parent_of(&reader, info));
     if let Some(step) = args.step {
         view.steps.retain(|s| s.key.step.0 == step);
         if view.steps.is_empty() {
@@ -87,10 +93,13 @@ pub(super) fn run(context: &mut Context<'_>, args: &Ls) -> Result<i32, Failure> 
         }
     }
     if context.json {
-        let data = data(context, &reader, &view, &kept);
+        let data = data(context, &reader, &view, &kept, parent);
         text::json(context.out, &data)?;
     } else {
         steps(context, &reader, &view, &kept)?;
+        if let Some(parent) = &parent {
+            print_line(&format!("note: this run is {}", branch_in_words(parent)));
+        }
         if args.step.is_some() {
             for info in &view.steps {
                 shards(context, &reader, info)?;
@@ -230,7 +239,13 @@ fn shards(context: &mut Context<'_>, reader: &Reader, info: &StepInfo) -> Result
     Ok(())
 }
 
-fn data(context: &Context<'_>, reader: &Reader, view: &Overview, kept: &KeptFor) -> Data {
+fn data(
+    context: &Context<'_>,
+    reader: &Reader,
+    view: &Overview,
+    kept: &KeptFor,
+    branch_of: Option<Parent>,
+) -> Data {
     let tiers = reader.tiers().into_iter();
     Data {
         destination: context.dest.display().to_string(),
@@ -241,6 +256,7 @@ fn data(context: &Context<'_>, reader: &Reader, view: &Overview, kept: &KeptFor)
             .resume
             .as_ref()
             .map(|key| KeyData { step: key.step.0, attempt: key.attempt.number }),
+        branch_of,
         skipped: view.skipped.clone(),
         trouble: view.trouble.iter().map(tierkeep::Error::chain).collect(),
         steps: view

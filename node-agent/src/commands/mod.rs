@@ -24,6 +24,7 @@ use std::{io::Write, path::Path};
 use tierkeep::{
     catalog::availability::Availability,
     config::variables,
+    format::manifest::script::Parent,
     restore::reader::{Reader, StepInfo},
     util::text::shell_word,
 };
@@ -159,4 +160,13 @@ pub(crate) fn savers(info: &StepInfo) -> Vec<u32> {
     ranks.sort_unstable();
     ranks.dedup();
     ranks
+}
+
+/// The run from which this checkpoint's run has branched. `None` also if its manifest cannot be read.
+fn parent_of(reader: &Reader, info: &StepInfo) -> Option<Parent> {
+    Parent::of(reader.shard(&info.key, info.shards.first()?.rank).ok()?.manifest_bytes())
+}
+
+fn branch_in_words(Parent { run, step }: &Parent) -> String {
+    format!("a branch from step {step} of {}", text::safe(run))
 }

@@ -151,6 +151,10 @@ fn variables(
         "options": options,
         "reports": text(reports),
         "rollback_to": args.rollback_to,
+        "resume_from": args.resume_from.as_deref().map(|run| {
+            text(&tierkeep::config::absolute(run).unwrap_or_else(|_| run.into()))
+        }),
+        "resume_step": args.resume_step,
         "flags": args.schedule.given(),
         "restarts_left": restarts_left,
         "ignored_signal": ignored,

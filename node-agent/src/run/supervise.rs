@@ -68,6 +68,11 @@ fn run(cli: &Cli, args: &Run, folder: &Path) -> Result<i32> {
         settings.push_str(", --replicator");
     }
     if let Some(request) = &args.rollback_to {
+        if request.parse().is_ok_and(|it: tierkeep::Rollback| it.skip > 0) {
+            let why = "with --folder the trainer owns its data, so tierkeep cannot skip any";
+            let hint = "go back without skip=, and use the trainer's own option to skip data";
+            return Err(Failure::own(USAGE, why, hint));
+        }
         settings.extend([", --rollback-to ", request]);
     }
     for (name, value) in args.schedule.given() {

@@ -42,7 +42,7 @@ from tierkeep._restore._differences import Strict
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._rename import Rename
 from tierkeep._restore._request import Request
-from tierkeep._run import _atexit, _rollback
+from tierkeep._run import _atexit
 from tierkeep._run._closer import Closer
 from tierkeep._run._events import Callback
 from tierkeep._run._policy import Policy
@@ -166,12 +166,14 @@ class Checkpointer:
             `disk_every` and `object_every` would skip their steps.
 
     Args (starting and saving):
-        resume_from: Another tool's checkpoint that a new run continues from. This works like
-            `init_from`, but also takes over the optimizer's state and the step. You can pass a
-            `torch.save` file, or a checkpoint of DCP, Orbax or the Transformers Trainer. If you
-            pass a folder with several of these, tierkeep loads the newest.
-        resume_step: The step at which the checkpoint in `resume_from` was saved. By default,
-            tierkeep reads it from that checkpoint's content or name.
+        resume_from: The training state that a new run continues from. This works like `init_from`,
+            but also takes over the optimizer's state and the step. Pass another tierkeep run to
+            make a branch of it. Or pass another tool's checkpoint: a `torch.save` file, one of DCP,
+            Orbax or the Transformers Trainer, or a folder with several, of which tierkeep loads the
+            newest.
+        resume_step: The step of the run in `resume_from` at which the branch begins, by default
+            its newest. For another tool's checkpoint, pass the step at which it was saved if
+            neither its content nor its name shows that.
         job: A name for the job that stays the same across restarts. It keeps the job from resuming
             another job's run that happens to have the same path. If a run was saved with `job="a"`,
             resuming it with `job="b"` raises `InvalidError`. By default, tierkeep derives a name
@@ -390,6 +392,7 @@ class Checkpointer:
         session = _open_session(arguments, policy, found)
         fresh = value("fresh", arguments)
         origin, old = value("init_from", arguments), value("resume_from", arguments)
+        old, resume_step = launcher.parent(session.name) or (old, resume_step)
         publisher = None
         if publish is not None:
             from tierkeep._weights._publish import Publisher  # Only here: most runs do not need it.
@@ -630,7 +633,8 @@ class Checkpointer:
             rollback_to: Go back to this step, or start over if it is 0. This happens only once:
                 later starts resume from the newest checkpoint, even if they still pass this
                 argument. To go back to the same step a second time, add a new label, as in
-                `"500:again"`.
+                `"500:again"`. With `"500:skip=50"`, `loop` and the integrations for Lightning and
+                Accelerate also leave out the data of the next 50 steps.
             read_only: If True, take no lock and write nothing. Such a restore is safe while another
                 job is training the run.
             accept_older: Whether to restore an older step if the newest one is on a node or a tier
@@ -698,6 +702,7 @@ class Checkpointer:
                 f"the state is a {type(state).__name__}, which has no place to record rollback_to: "
                 'pass a dict, as in {"model": model}'
             )
+        request_back = self._restorer.parse_rollback(rollback_to)
         self._restorer.script.look(state)
         found = self._restorer.find(
             step,
@@ -705,12 +710,12 @@ class Checkpointer:
             rollback=rollback,
             read_only=read_only,
             accept_older=accept_older,
-            rollback_to=_rollback.parse(rollback_to),
+            rollback_to=request_back,
         )
         try:
             return self._restorer.restore(found, state, request)
         except CorruptError as error:
-            if found is not None and not read_only and step is None:
+            if found and not read_only and step is None and not self._restorer.is_parent(found):
                 add_note(error, "The next start skips this step and restores the one before")
             raise
 

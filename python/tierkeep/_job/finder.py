@@ -33,8 +33,13 @@ class Finder:
         self._parts = parts_of(ckpt)
         self._session, self._restorer, self._schedule, self._saver, self._closer = self._parts
 
-    def reader(self) -> Reader:
-        """Reads any checkpoint of the run. This takes the rank."""
+    def reader(self, found: Found | None = None) -> Reader:
+        """Reads any checkpoint of the run, or of the parent if `found` is that of a branch's start.
+        This takes the rank.
+        """
+        branch = self._restorer.branch
+        if branch is not None and branch.reader is not None and self._restorer.is_parent(found):
+            return branch.reader
         return self._session.handle.reader()
 
     def find(
@@ -46,15 +51,23 @@ class Finder:
         rollback_to: _rollback.Rollback | None = None,
         accept_older: bool | None = None,
         fresh: bool = False,
+        may_branch: bool = False,
     ) -> Found | None:
         """The first half of `Checkpointer.restore`, for a framework that has no model yet: chooses
-        a checkpoint with all ranks, and begins an attempt that resumes from it.
+        a checkpoint with all ranks, and begins an attempt that resumes from it. With `may_branch`,
+        the caller passes the result to `reader`.
         """
-        if self._restorer.resume_from is not None:
+        source, branch = self._restorer.resume_from, self._restorer.branch
+        if source is not None and branch is None:
             advice = _OTHER_LOADS.get(self._session.advisor.way_in, "let the framework load it")
             raise InvalidError(
-                "resume_from is for Checkpointer.restore. To continue from an old checkpoint, "
-                f"leave it out, and {advice}"
+                f"resume_from={source!r} is no tierkeep run, so only Checkpointer.restore loads it. "
+                f"To continue from an old checkpoint, leave it out, and {advice}"
+            )
+        if source is not None and not may_branch:
+            raise InvalidError(
+                "this framework cannot branch with resume_from. Leave it out, and create the branch "
+                f"with `tierkeep restore {source} --step N --to {self._session.name}`"
             )
         _atexit.before_restore(self._session.name)
         found = self._restorer.find(

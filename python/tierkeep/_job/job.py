@@ -61,6 +61,8 @@ class Facts(NamedTuple):
     allow_pickle: set[str]
     #: Whether the last `find` has carried out its `rollback_to`.
     goes_back: bool
+    #: The steps whose data that request leaves out.
+    skipped_steps: int
     has_saved: bool
     #: Whether this process has received a stop signal. Other ranks may not know yet.
     has_signal: bool
@@ -75,6 +77,7 @@ class Job(Finder):
         stop: gets the outcome, for a callback that outlives the job.
         is_own_loop: the script decides when to restore and to close, so there is no `start`. It may
             handle a stop itself, by calling `stop_requested`.
+        can_skip: the integration leaves out the data of `Facts.skipped_steps` (`loaders/skip.py`).
     """
 
     def __init__(
@@ -85,6 +88,7 @@ class Job(Finder):
         framework: Framework | None = None,
         stop: Stop | None = None,
         is_own_loop: bool = False,
+        can_skip: bool = False,
     ) -> None:
         super().__init__(ckpt)
         self._ckpt = ckpt
@@ -92,6 +96,7 @@ class Job(Finder):
         self._stop.forget()
         self._session.advisor.way_in = way_in
         self._restorer.facts.framework = framework
+        self._restorer.can_skip = can_skip
         self._schedule.listener.are_defaults = way_in is WayIn.ATTACHED
         if is_own_loop:
             self._schedule.listener.expect_ctrl_c()
@@ -101,13 +106,16 @@ class Job(Finder):
         self.changes = self._session.changes
         #: Collects a report from each rank, and gives all ranks the same answer.
         self.decide = self._session.decide
+        #: Checks a value of `rollback_to`, and returns the request for `find`.
+        self.rollback = self._restorer.parse_rollback
 
     @property
     def facts(self) -> Facts:
         """Reading them changes nothing, and waits for no other rank."""
         session, restorer = self._session, self._restorer
         given = session.name, restorer.init_from, session.allow_pickle
-        return Facts(*given, restorer.goes_back, restorer.script.has_saved, _stop.is_requested())
+        back = restorer.goes_back, restorer.skipped_steps
+        return Facts(*given, *back, restorer.script.has_saved, _stop.is_requested())
 
     # -- the beginning -----------------------------------------------------------------------
 

@@ -80,6 +80,12 @@ def rollback_to() -> str | None:
     return step
 
 
+def parent(destination: str) -> tuple[str, int | None] | None:
+    """The values of `--resume-from` and `--resume-step`, if they are given for this run."""
+    plan = _supervisor.plan() if is_run(destination) else {}
+    return (plan["resume_from"], plan["resume_step"]) if plan.get("resume_from") else None
+
+
 def refuse_rollback(why: str) -> None:
     """Raises if the command line has `--rollback-to`, which this job would ignore."""
     if rollback_to() is not None:
@@ -191,6 +197,11 @@ def announce_own(destination: str | os.PathLike[str], what: str) -> None:
     """Logs that the script uses tierkeep already."""
     path = os.fspath(destination)
     is_other = is_launched() and not is_run(path)
+    if is_other and parent(run()):
+        raise InvalidError(
+            f"--resume-from does not apply to the script's own {what}, which saves to {path}: "
+            "pass resume_from= to that"
+        )
     unused = f", and nothing to {run()}" if is_other else ""
     _status.show(f"the script's own {what} saves to {path}{unused}")
 

@@ -15,6 +15,7 @@ not own how a state is filled (`_restore`), nor saves (`_saver`), nor warnings (
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import logging
 import numbers
@@ -22,7 +23,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
-from tierkeep._base import _status
+from tierkeep._base import _advice, _status
 from tierkeep._base._facts import Restored
 from tierkeep._base._notes import add_note
 from tierkeep._base.settings._checks import count
@@ -31,6 +32,7 @@ from tierkeep._restore._plan import RestoreOptions, planned
 from tierkeep._restore._request import Request
 from tierkeep._restore._trainable import Repeats
 from tierkeep._run import _abort, _early, _rollback
+from tierkeep._run._branch import Branch, is_of_other_tool
 from tierkeep._run._kept import KeptSteps
 from tierkeep._run._left_step import AfterStop, stopped_at
 from tierkeep._run._new_settings import NewSettings
@@ -52,6 +54,9 @@ logger = logging.getLogger("tierkeep")
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+#: The tag of the step at which `Loop.finish` has ended a run.
+FINISHED = "tierkeep:finished"
 
 
 class Part(NamedTuple):
@@ -151,7 +156,16 @@ class Restorer:
             )
         self.resume_from, self._resume_step = resume_from, resume_step
         self._session, self.policy, self.init_from = session, policy, init_from
+        self.branch: Branch | None = None
+        if resume_from is not None and not is_of_other_tool(resume_from):
+            self.branch = Branch(session, resume_from, resume_step)
         self.saves = saves
+        #: Whether the job will leave out data if a rollback asks for that.
+        self.can_skip = False
+        #: The steps whose data it must leave out after the last `find`.
+        self.skipped_steps = 0
+        #: Whether only a save of the next step makes a branch or such a skip last.
+        self.owes_first_step = False
         self._fresh = self._was_fresh = fresh
         self.has_begun = False
         #: Whether the last `find` has carried out its `rollback_to`.
@@ -276,7 +290,7 @@ class Restorer:
         options = self.restore_options(request)._replace(undo=undo, repeats=repeats)
         if not request.read_only:
             self.failed_step = found.step
-            self._skip_source(found)
+            self._note_source(found)
             self.checks.run(Check.resuming, found, state, request, options)
 
         def finish(recorded: Values) -> Callable[[str], bool]:
@@ -295,7 +309,14 @@ class Restorer:
         _late_ddp.include(repeats.frozen if repeats else [], session.changes)
         if line and session.rank == 0:
             _status.report(line)
+        if self.is_parent(found):  # A branch trains on, even if its parent has finished.
+            tags = tuple(tag for tag in restored.meta["tags"] if tag != FINISHED)
+            return dataclasses.replace(restored, attempt=0, meta={**restored.meta, "tags": tags})
         return restored
+
+    def is_parent(self, found: Found | None) -> bool:
+        """Whether `found` is the checkpoint from which this run branches."""
+        return found is not None and self.branch is not None and found is self.branch.found
 
     def _begin_training(self, given: Any, filled: Any, request: Request) -> None:
         """`filled` is another object than `given` if the state is immutable."""
@@ -305,12 +326,19 @@ class Restorer:
         if filled is not state and _early.is_abstract(state):
             _early.prepare(self._session, filled)
 
-    def _skip_source(self, found: Found) -> None:
-        """Raises if `init_from` or `resume_from` is new, because `found` takes its place."""
+    def _note_source(self, found: Found) -> None:
+        """Raises if `init_from` or `resume_from` is new, and `found` takes its place."""
         source = self.init_from or self.resume_from
         if source is None:
             return
         record = split_record(found.tree)[1]
+        if self.branch is not None and self.is_parent(found):
+            self.script.continue_record(record)
+            self.script.record_parent(self.branch.parent(found.step))
+            self.sources.begin_with(source)
+            return
+        if self.branch is not None:
+            self.branch.check(record.parent if record else None, found.step)
 
         def is_newest() -> bool:
             if self.resume_from is None or record is None or record.named is None:
@@ -318,7 +346,12 @@ class Restorer:
             return is_newest_of_job(source, record.named, found.step, found.meta["saved_unix_ms"])
 
         option = "resume_from" if self.init_from is None else "init_from"
-        self.sources.skip(option, source, found.step, record, is_newest)
+        try:
+            self.sources.skip(option, source, found.step, record, is_newest)
+        except InvalidError:
+            if self.branch is not None and self.branch.is_own_run():
+                raise self.branch.own_run_error() from None
+            raise
 
     def prepare(self, state: Any, strict: bool = True) -> None:
         """Reserves memory for the first save of `state`, and raises what that save would raise."""
@@ -398,6 +431,11 @@ class Restorer:
     # -- beginning an attempt ----------------------------------------------------------------
 
     @_advising
+    def parse_rollback(self, given: int | str | None) -> _rollback.Rollback | None:
+        """Checks the argument `rollback_to`."""
+        return _rollback.parse(given, can_skip=self.can_skip)
+
+    @_advising
     def find(
         self,
         step: int | None = None,
@@ -417,9 +455,11 @@ class Restorer:
                 "rollback_to chooses the step that training resumes from: leave out step, "
                 "attempt, rollback, read_only and fresh"
             )
+        if self.branch is not None:
+            self.branch.forget()
         if read_only:
             if step is None and attempt is None and not self._has_checkpoint():
-                return None
+                return self.branch and self.branch.find(read_only=True)
             return self._session.reader().choose_for(self._session.rank, step, attempt)
         if rollback and step is None:
             raise InvalidError("rollback=True needs the step to go back to: add step=")
@@ -444,8 +484,26 @@ class Restorer:
             self._session.check_own_folder()
         if found is not None and how == "newest" and not is_named:
             self._warn_if_saved_after_stop(found)
+        if found is None and self.branch is not None:
+            self._lacks_source = True
+            found = self.branch.find(read_only=False)
         self._resume_from(found)
+        self.skipped_steps = self._steps_to_skip(rollback_to) if self.goes_back else 0
+        self.owes_first_step = self.is_parent(found) or self.skipped_steps > 0
         return found
+
+    def _steps_to_skip(self, request: _rollback.Rollback | None) -> int:
+        """For a pending request. With step 0, a branch skips at its beginning."""
+        if request is None or not request.skip:
+            return 0
+        if request.step not in (0, self.newest_step):
+            self.failed_step = request.step
+            instead = _advice.go_back(f"{self.newest_step}:skip={request.skip}")
+            raise InvalidError(
+                f"cannot skip the data after step {request.step}, because the run is at step "
+                f"{self.newest_step}. Train up to that step first, or skip from here with {instead}"
+            )
+        return request.skip
 
     def _warn_if_saved_after_stop(self, found: Found) -> None:
         """The core resumes from such a step only if the step of the stop is gone."""

@@ -9,7 +9,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from tierkeep._base import _advice, _status
-from tierkeep._tierkeep import repeat_notice, rollback_step
+from tierkeep._tierkeep import repeat_notice, rollback_steps
+from tierkeep.errors import InvalidError
 
 
 class Rollback(NamedTuple):
@@ -19,16 +20,25 @@ class Rollback(NamedTuple):
     label: str
     #: The run lacks the step, and the trainer loads it from a checkpoint of its own.
     is_native: bool = False
+    #: The steps whose data is left out, as the label says.
+    skip: int = 0
 
     def __str__(self) -> str:
         return f"{self.step}:{self.label}" if self.label else str(self.step)
 
 
-def parse(given: int | str | None) -> Rollback | None:
-    """Checks the argument `rollback_to`."""
+def parse(given: int | str | None, *, can_skip: bool = False) -> Rollback | None:
+    """Checks the argument `rollback_to`. `can_skip`: the caller follows the job's data."""
     if given is None:
         return None
-    return Rollback(rollback_step(str(given)), str(given).partition(":")[2])
+    step, skip = rollback_steps(str(given))
+    if skip and not can_skip:
+        raise InvalidError(
+            f"tierkeep cannot skip the data of {skip} steps, because it does not choose this job's "
+            "batches. It does with loop(..., data=), Lightning and Accelerate. Go back with "
+            f"{_advice.go_back(step)}, and give the job other data or another seed for its order"
+        )
+    return Rollback(step, str(given).partition(":")[2], skip=skip)
 
 
 def log_repeat(request: Rollback, done: set[str]) -> None:

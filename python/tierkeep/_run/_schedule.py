@@ -139,6 +139,9 @@ class Schedule:
 
     def is_scheduled(self, step: int, before: int) -> bool:
         """Whether `step`, which follows `before`, is due. Call it before `stop_requested`."""
+        return self._is_planned(step, before) or self._restorer.owes_first_step
+
+    def _is_planned(self, step: int, before: int) -> bool:
         if not self._policy.auto:
             if _is_multiple(step, before, self._kept.intervals, above=self._policy.every):
                 return True
@@ -244,6 +247,9 @@ class Schedule:
         """A save in the middle of an accumulation does not replace the owed one."""
         self._kept.was_saved(step, metrics)
         self.unsaved.forget()
+        if self._restorer.owes_first_step:
+            self._restorer.owes_first_step = False
+            self._session.promote(step)
         if self.owed is not None and not self._update.is_waiting:
             owed, self.owed = self.owed, None
             if owed.is_promoted:

@@ -72,6 +72,13 @@ class Named(NamedTuple):
     began_unix_ms: int
 
 
+class Parent(NamedTuple):
+    """The run and the step from which a run has branched (`_run/_branch.py`)."""
+
+    run: str
+    step: int
+
+
 class Record(NamedTuple):
     """What a checkpoint records about the script that saved it."""
 
@@ -98,6 +105,7 @@ class Record(NamedTuple):
     named: Named | None = None
     #: What training has frozen or unfrozen (`_state/torch/_trainable.py`).
     trainable: dict[str, Any] | None = None
+    parent: Parent | None = None
 
     def settings(self) -> Values:
         """`values`, with the number of ranks that they were chosen for."""
@@ -189,6 +197,7 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
         return None
     try:
         members = json.loads(fields.get("text", "{}"))
+        parent = members.get("branch_of")
         return Record(
             members.get("values", {}),
             members.get("params", {}),
@@ -200,6 +209,7 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
         )._replace(
             loop=fields.get("progress", fields.get("loop")),
             trainable=members.get("trainable"),
+            parent=Parent(*map(parent.get, Parent._fields)) if parent else None,
             named=Named(*members["named"][:3]) if "named" in members else None,
         )
     except (TypeError, ValueError, AttributeError):
@@ -230,6 +240,7 @@ class Script:
         #: The requests to go back that the run has carried out. It is changed in place.
         self.rollbacks: set[str] = set()
         self.named = Named([], [], time.time_ns() // 10**6)
+        self._parent: Parent | None = None
         self._has_continued = False
         #: That of the restored checkpoint.
         self.saved_record: Record | None = None
@@ -246,11 +257,16 @@ class Script:
         """Adds `named` to all later saves."""
         self.named, self._stored = named, None
 
+    def record_parent(self, parent: Parent | None) -> None:
+        """Adds `parent` to all later saves, where `ls` reads it."""
+        self._parent, self._stored = parent, None
+
     def continue_record(self, record: Record | None) -> None:
         """Takes over the history of the run from the checkpoint that it resumes."""
         if record is not None and record.named and not self._has_continued:
             self._has_continued = True
             self.record_named(record.named)
+            self.record_parent(record.parent)
 
     def record_rollbacks(self, requests: Iterable[str]) -> None:
         """Adds `requests` to those in all later saves, where the core reads them."""
@@ -294,7 +310,7 @@ class Script:
         if self._models.update(state):
             self._stored = None
         has_content = self.loop or self._inputs or self._params.names or self._models.records()
-        has_history = self.rollbacks or self._settings or self._changes
+        has_history = self.rollbacks or self._settings or self._changes or self._parent
         if self._before is None and not (has_content or has_history):
             return state
         if self._stored is None:
@@ -310,6 +326,7 @@ class Script:
                 "named": self.named,
                 **({"inputs": self._inputs} if self._inputs else {}),
                 **({"trainable": self._changes} if self._changes else {}),
+                **({"branch_of": self._parent._asdict()} if self._parent else {}),
                 **({"rollbacks": sorted(self.rollbacks)} if self.rollbacks else {}),
             }
             text, models = json.dumps(members), self._models.records()

@@ -222,7 +222,7 @@ def first_shard(job: Job, found: Found) -> Found:
     # Read the manifest of one rank instead of all. If this node does not have it, because each
     # node has its own directory, ask all ranks.
     with contextlib.suppress(TierkeepError):
-        return job.reader().choose_for(first, found.step, found.attempt)
+        return job.reader(found).choose_for(first, found.step, found.attempt)
     return next(shard for shard in found.others() if shard.rank == first)
 
 

@@ -31,7 +31,6 @@ from tierkeep._job.loaders import followed, of_accelerate
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._restore._request import Request
-from tierkeep._run import _rollback
 from tierkeep._run._policy import chosen_every
 from tierkeep._run.checks.base import Framework
 from tierkeep._state._rng import Rng
@@ -103,7 +102,9 @@ class Keeper:
         self._trained: dict[int, State] | None = {} if trainable_only else None
         self.ckpt = Checkpointer(destination, every=every, **options)
         framework = _framework(accelerator)
-        self._job = Job(self.ckpt, WayIn.ACCELERATE, framework=framework, is_own_loop=True)
+        self._job = Job(
+            self.ckpt, WayIn.ACCELERATE, framework=framework, is_own_loop=True, can_skip=True
+        )
         of_accelerate.fix_positions(self._job.changes)
         self._untrained = edits.Untrained(self._job)
         self._hooks = Hooks(accelerator)
@@ -144,7 +145,8 @@ class Keeper:
             attempt,
             rollback=rollback,
             accept_older=accept_older,
-            rollback_to=_rollback.parse(rollback_to),
+            rollback_to=self._job.rollback(rollback_to),
+            may_branch=True,
         )
         for place in self._places.values():
             place.saved_ranks = len(found.other_ranks) + 1 if found else self.ckpt.world_size
@@ -152,7 +154,25 @@ class Keeper:
         if found is not None:
             self._untrained.resumed(found.step)
             self._hooks.load(found, lambda: held.first(found))
+        self._skip(self._job.facts.skipped_steps)
         return restored
+
+    def _skip(self, steps: int) -> None:
+        """The training data is the only loader, or the only one that was within an epoch."""
+        places = [*self._places.values()]
+        for place in places:
+            place.skipped = 0, 0
+        if not steps:
+            return
+        if len(places) > 1:
+            places = [place for place in places if place.is_within_pass]
+        if len(places) != 1:
+            raise InvalidError(
+                f"cannot skip the data of {steps} steps, because no single prepared loader was being "
+                "read at that step: go back to a step within an epoch, or prepare only the training "
+                "loader before the restore"
+            )
+        places[0].skipped = steps, steps * self.accelerator.gradient_accumulation_steps
 
     def step(
         self, step: int, *, metrics: Mapping[str, float] | None = None, tags: Iterable[str] = ()

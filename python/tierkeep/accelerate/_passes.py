@@ -16,6 +16,7 @@ from typing import Any
 
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 
+from tierkeep._job.loaders import skip
 from tierkeep._job.loaders.followed import Followed, Pass, Shared
 from tierkeep._job.loaders.of_accelerate import Place, State
 from tierkeep._state._markers import PER_RANK
@@ -43,6 +44,8 @@ class FollowedPlace(Place):
         #: An earlier result of `state_dict`, which it returns again while this is set.
         self.earlier: State | None = None
         self._restored_epoch = 0
+        #: The steps and the batches that the next pass leaves out.
+        self.skipped = 0, 0
         #: Set it before a restore. Checkpoints up to 0.3.0 lack it in the state of a loader.
         self.saved_ranks = shared.ranks
         _places[id(loader)] = self
@@ -92,6 +95,11 @@ class FollowedPlace(Place):
         position.batches = batches
         return self._followed.state_dict({"passes": 1, "counters": {}, "position": vars(position)})
 
+    @property
+    def is_within_pass(self) -> bool:
+        """After a restore."""
+        return self._followed.position is not None
+
     def is_skipped_by(self, other: Any) -> bool:
         """Whether `other`, which is not prepared, is this loader after `skip_first_batches`."""
         return self._followed.position is not None and other.dataset is self._loader.dataset
@@ -100,6 +108,8 @@ class FollowedPlace(Place):
         """A pass over `source`, which is the loader or the result of `skip_first_batches`."""
         current = self._reading(functools.partial(self._begin, source))
         try:
+            if self.skipped[0]:
+                self._reading(functools.partial(self._skip, current))
             while (batch := self._reading(lambda: next(current, MISSING))) is not MISSING:
                 if current not in self._open:
                     self._open.append(current)
@@ -107,11 +117,21 @@ class FollowedPlace(Place):
                 source.end_of_dataloader = self._loader.end_of_dataloader
                 yield batch
                 self._followed.forget()  # Not before, because a script may only look at one batch.
+                self.skipped = 0, 0
             self._followed.forget()
         finally:
             self._open = [other for other in self._open if other is not current]
             if not any(other.data.reader is current.data.reader for other in self._open):
                 current.data.reader.drop_pass()
+
+    def _skip(self, current: Pass) -> None:
+        """Stays within the epoch, because the script may save at its end."""
+
+        def read() -> object:
+            batch = next(current, MISSING)
+            return MISSING if self._loader.end_of_dataloader else batch
+
+        skip.drop(read, *self.skipped, "the epoch ends", logs=self._shared.rank == 0)
 
     def _begin(self, source: Any) -> Pass:
         followed, position, is_nested = self._followed, self._followed.position, bool(self._open)

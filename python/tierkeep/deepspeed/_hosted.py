@@ -116,7 +116,7 @@ class HostedEngine:
         ):
             return self.refresh
         engine, allowed = self._engine, job.facts.allow_pickle
-        shards = CheckpointShards("the run", found, job.reader(), self.key)
+        shards = CheckpointShards("the run", found, job.reader(found), self.key)
         names = shards.names()
 
         def read(name: str, keys: Collection[str] = ()) -> Any:

@@ -16,11 +16,13 @@ from typing import Any
 import torch
 
 from tierkeep._base._changes import Changes
+from tierkeep._job.loaders import skip
 from tierkeep._job.loaders.followed import Followed, Pass, Shared, State
 from tierkeep._job.loaders.generators import States
 from tierkeep._job.loaders.stateful import ByLoaderState
 from tierkeep._job.patches import replaced, wrapped
 from tierkeep._state._rng import plain
+from tierkeep._state._types import MISSING
 from tierkeep.lightning import _compat, _host, _old_loaders
 
 
@@ -99,6 +101,8 @@ class Loaders:
         self._is_own = True
         #: Whether the loaders wait for `put_back`.
         self._is_held = False
+        #: The steps whose data the next epoch leaves out.
+        self.skipped_steps = 0
 
     def follow(self, trainer: Any) -> None:
         """Call it before `configure_optimizers`, which may make Lightning create the loaders."""
@@ -166,6 +170,22 @@ class Loaders:
                     self._enter_old_epoch(fetcher)
             self._saved, self._states = {}, []
         start(fetcher)
+        if self.skipped_steps:
+            self._skip(fetcher)
+
+    def _skip(self, fetcher: Any) -> None:
+        """Stays within the epoch, because the hooks at its end need a trained batch."""
+        steps, self.skipped_steps = self.skipped_steps, 0
+        batches = steps * self._loop.trainer.accumulate_grad_batches
+        count, end = self._loop.epoch_loop.batch_progress.current, "Lightning's epoch ends"
+        skip.check(steps, batches, min(self._loop.max_batches, 2**63) - count.completed, end)
+
+        def read() -> object:
+            batch = next(fetcher, MISSING)
+            return MISSING if fetcher.done else batch
+
+        skip.drop(read, steps, batches, end, logs=self._shared.rank == 0)
+        count.ready = count.started = count.processed = count.completed = count.completed + batches
 
     def _enter_old_epoch(self, fetcher: Any) -> None:
         """Up to 0.3.0, a checkpoint had only the generators from the start of the epoch. A pass

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -17,7 +18,7 @@ from tierkeep._job.patches import replaced
 from tierkeep._job.stop_rules import StopRules, log_no_step_left
 from tierkeep._job.unfinished import Stop
 from tierkeep._restore._request import Request
-from tierkeep._run import _rollback
+from tierkeep._run._branch import is_of_other_tool
 from tierkeep._state._rng import Rng
 from tierkeep._state.torch import _rates
 from tierkeep.errors import InvalidError
@@ -54,14 +55,17 @@ class Start:
     ) -> None:
         self.trainer, self._options = trainer, options
         of_run = options.of_run
-        if of_run.get("resume_from") is not None:
-            raise InvalidError("with Lightning, pass fit(ckpt_path=...) instead of resume_from")
+        if of_run.get("resume_from") and is_of_other_tool(os.fspath(of_run["resume_from"])):
+            raise InvalidError(
+                "with Lightning, resume_from takes only a tierkeep run: pass a file as "
+                "fit(ckpt_path=...)"
+            )
         self.state, self.rest = state_of(
             trainer, of_run["allow_pickle"], options.trainable_only, loaders
         )
         _compat.check_trainer(_host.PACKAGE, trainer, writers_of(trainer))
         self.ckpt = best_model.open_run(of_run, *_best.ranking_of(trainer))
-        self.job = Job(self.ckpt, way_in, framework=framework_of(trainer), stop=stop)
+        self.job = Job(self.ckpt, way_in, framework=framework_of(trainer), stop=stop, can_skip=True)
         limits = trainer.max_steps, trainer.max_epochs
         self.rules = StopRules(_host.EarlyStopping, limits, hook_owners(trainer))
         named = None if way_in is WayIn.ATTACHED else of_run.get("stop_signals")
@@ -90,12 +94,15 @@ class Start:
         edits.expect(self.job, is_tuned=is_tuned, adds_groups=adds_groups)
         step = _steps.step_of(trainer)
         if not was_ahead and self._continues_in_memory(step):
-            self.job.find(rollback_to=_rollback.parse(self._options.of_restore.get("rollback_to")))
+            self.job.find(
+                rollback_to=self.job.rollback(self._options.of_restore.get("rollback_to"))
+            )
             edits.continue_in_memory(self.job, self.state, [module, *trainer.optimizers])
         else:
             old, new = dict(vars(module)), vars(module)
             self._restore()
             self._loaded_attributes = [name for name in new if new[name] is not old.get(name)]
+        self.rest.loaders.skipped_steps = self.job.facts.skipped_steps
         if file is not None:
             self._check_loaded(file, step)
         if self.restored is None:

@@ -37,7 +37,6 @@ from tierkeep._job.native import of_first_rank
 from tierkeep._job.patches import end_with, wrapped
 from tierkeep._job.unfinished import Stop
 from tierkeep._restore._request import Request
-from tierkeep._run import _rollback
 from tierkeep._run.checks.base import Framework
 from tierkeep._state._trainer_log import rows_of
 from tierkeep._tierkeep import Found
@@ -132,7 +131,7 @@ class Start:
     def choose(self, asked: Asked, experiment: Experiment) -> str | None:
         """Returns the path for `resume_from_checkpoint`."""
         job, args, how = self.job, self.trainer.args, self.how
-        request = _rollback.parse(asked.rollback_to)
+        request = job.rollback(asked.rollback_to)
         may_resume = asked.uses_output_dir and asked.step is None
         places = args.output_dir, self.destination
         native = _native.TrainerSteps(self.ckpt, job, places, request, may_resume, self._is_usable)
@@ -144,6 +143,7 @@ class Start:
             rollback=asked.rollback,
             accept_older=asked.accept_older,
             rollback_to=request,
+            may_branch=True,
         )
         settings = self.ckpt.settings  # The run may have added its own.
         self.evaluations = _best.Evaluations(settings["metric"], settings["is_best_default"])

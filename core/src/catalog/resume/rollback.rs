@@ -14,16 +14,19 @@ use super::{Facts, Named, Plan, Sources, Target};
 use crate::{
     catalog::{after_stop::read_manifest, survey::survey},
     error::Result,
-    format::manifest::Meta,
+    format::manifest::{Meta, script},
 };
 
-/// A value of `rollback_to`, such as `500` or `500:again`.
+/// A value of `rollback_to`, such as `500`, `500:again` or `500:skip=50`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Rollback {
     /// 0 starts over.
     pub step: u64,
     /// The checksum of the label, which distinguishes requests with the same step.
     label: u32,
+    /// The steps whose data the trainer leaves out. It is a part of the label.
+    #[serde(default)]
+    pub skip: u64,
     /// The run lacks the step, and the trainer loads it from a checkpoint of its own.
     pub is_native: bool,
 }
@@ -36,7 +39,14 @@ impl FromStr for Rollback {
         let step = step.strip_suffix(".0").unwrap_or(step).parse().ok();
         let step = step.filter(|_| !text.starts_with('+') && !text.ends_with(':'));
         let step = step.ok_or("must be a step, or a step and a label, as in 500:again")?;
-        Ok(Self { step, label: crc32fast::hash(label.as_bytes()), is_native: false })
+        let skip = match label.split(':').find_map(|part| part.trim().strip_prefix("skip")) {
+            Some(rest) if rest.contains(|c: char| c.is_ascii_digit() || c == '=') => {
+                let steps = rest.strip_prefix('=').and_then(|steps| steps.parse().ok());
+                steps.ok_or("must name the steps to skip as in 500:skip=50")?
+            }
+            _ => 0,
+        };
+        Ok(Self { step, label: crc32fast::hash(label.as_bytes()), skip, is_native: false })
     }
 }
 
@@ -53,7 +63,8 @@ impl Rollback {
     /// A request for the same step that is not among the `used` ones.
     #[must_use]
     pub fn again(self, used: &BTreeSet<String>) -> String {
-        let mut requests = (2..u64::MAX).map(|label| format!("{}:{label}", self.step));
+        let skip = if self.skip > 0 { format!(":skip={}", self.skip) } else { String::new() };
+        let mut requests = (2..u64::MAX).map(|label| format!("{}{skip}:{label}", self.step));
         requests.find(|it| !used.contains(it)).unwrap_or_default()
     }
 
@@ -97,15 +108,10 @@ impl Rollback {
     }
 }
 
-/// The requests that a manifest lists in its tags, or in the script's record at the end of its tree.
+/// The requests that a manifest lists in its tags, or in the script's record.
 pub(super) fn listed_in(meta: &Meta, manifest: &[u8]) -> Vec<String> {
-    fn after<T: for<'a> Deserialize<'a>>(key: &str, json: &str) -> Option<T> {
-        serde_json::Deserializer::from_str(json.rsplit_once(key)?.1).into_iter().next()?.ok()
-    }
-    let record = after(r#""tierkeep._merge:Gap",["text","#, &String::from_utf8_lossy(manifest));
-    let of_script = record.and_then(|text: String| after::<Vec<_>>(r#""rollbacks":"#, &text));
     let tagged = meta.tags.iter().filter_map(|tag| tag.strip_prefix(Rollback::TAG));
-    tagged.map(String::from).chain(of_script.unwrap_or_default()).collect()
+    tagged.map(String::from).chain(script::rollbacks(manifest)).collect()
 }
 
 /// The requests that the run has carried out before the start with this `plan`.
@@ -167,7 +173,7 @@ mod tests {
 
     #[test]
     fn requests_differ_by_step_and_label() {
-        for wrong in ["", "-1", "+1", "2.5", "2:", ":a", "last"] {
+        for wrong in ["", "-1", "+1", "2.5", "2:", ":a", "last", "2:skip5", "2:skip=-1"] {
             assert!(wrong.parse::<Rollback>().is_err(), "{wrong}");
         }
         let used = BTreeSet::from(["007", "7:2"].map(String::from));
@@ -176,6 +182,7 @@ mod tests {
             assert_eq!(request.is_in(&used), is_used, "{text}");
         }
         assert_eq!("7".parse::<Rollback>().unwrap().again(&used), "7:3");
+        assert_eq!("7:a:skip=5".parse::<Rollback>().unwrap().again(&used), "7:skip=5:2");
     }
 
     #[test]

@@ -27,6 +27,7 @@ from tierkeep._job.job import Job, Saves
 from tierkeep._job.loop.old_arrays import OldArrays
 from tierkeep._job.parts import parts_of
 from tierkeep._run import _abort, _stop
+from tierkeep._run._restorer import FINISHED
 from tierkeep._state import _script
 from tierkeep._state._types import MISSING
 from tierkeep._tierkeep import Save
@@ -34,8 +35,6 @@ from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
 
-#: The tag of the step at which `finish` has ended a run.
-_FINISHED = "tierkeep:finished"
 _ADVICE = "call loop.finish() before you leave the loop, if the run is to end for good"
 
 
@@ -95,7 +94,7 @@ class Loop:
         self._saves = not flag(restore.get("read_only"))
         #: Whether `tierkeep run` has started the script for this run, and waits for its reports.
         self._is_launched = self._saves and launcher.is_run(session.name)
-        self._job = Job(ckpt, WayIn.LOOP)
+        self._job = Job(ckpt, WayIn.LOOP, can_skip=data is not None)
         if self._is_launched:
             # The flag replaces a request that the script may have from earlier.
             restore = {
@@ -121,7 +120,10 @@ class Loop:
         if self._saves:
             self._save_beside(self._progress.objects())
 
-        self.restored: Restored | None = ckpt.restore(state, **restore)
+        try:
+            self.restored: Restored | None = ckpt.restore(state, **restore)
+        finally:
+            restorer.can_skip = False  # The script may call `restore` itself later.
         session.trainable.end_setup()
         self.start: int = self.restored.step if self.restored else 0
         self._state = self.restored.state if self.restored else state
@@ -217,7 +219,7 @@ class Loop:
         no further step, neither now nor when you start the job again.
         """
         if self._phase is not _Phase.FINISHED:
-            self._save_last([_FINISHED])
+            self._save_last([FINISHED])
             self._phase = _Phase.FINISHED
             self._report_finish()
 
@@ -290,12 +292,13 @@ class Loop:
 
     def _enter_data(self, limit: Limit) -> int:
         """Moves the data to its position, and returns the number of the last step."""
-        progress = self._progress
+        progress, skipped = self._progress, self._job.facts.skipped_steps if self._saves else 0
         if limit.steps is not None:
             is_needed = self.start < limit.steps and not self._was_finished()
             progress.load_position(is_needed=is_needed)
             if is_needed:
                 progress.warn_of_other_length(limit.steps)
+                progress.skip(skipped, None)
             return limit.steps
         assert limit.epochs is not None
         progress.load_position(is_needed=True, for_epochs=True)
@@ -307,12 +310,13 @@ class Loop:
                 "and no step is left to train",
                 *(limit.epochs, self.start),
             )
+        progress.skip(skipped, limit.epochs)
         total = self.start + epochs.steps_until(limit.epochs, self._accumulate or 1)
         progress.warn_of_schedule(total)
         return total
 
     def _was_finished(self) -> bool:
-        return self.restored is not None and _FINISHED in self.restored.meta["tags"]
+        return self.restored is not None and FINISHED in self.restored.meta["tags"]
 
     def _check_edits(self, limit: str, record: _script.Record | None) -> None:
         """Raises if the run is finished, but with other settings."""

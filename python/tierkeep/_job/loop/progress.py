@@ -15,6 +15,7 @@ import logging
 import weakref
 from typing import Any
 
+from tierkeep._job.loaders import skip
 from tierkeep._job.loaders.data import Data, reader_of
 from tierkeep._job.loaders.generators import Generators, origin_of
 from tierkeep._job.loaders.parts import parts_of
@@ -175,6 +176,17 @@ class Progress:
         answer = self._session.decide(lambda: own, judge) if with_all_ranks else judge([own])
         self.epochs = Epochs(*answer)
         return self.epochs
+
+    def skip(self, steps: int, epochs: int | None) -> None:
+        """Leaves out the batches of the next `steps`. `epochs` is the loop's limit."""
+        if not steps or self.data is None:
+            return
+        batches, counter = steps * self._accumulate, self.epochs
+        if counter is not None and epochs is not None:
+            left = (epochs - counter.epoch) * counter.length - counter.batches
+            batches = sum(counter.begin_step(self._accumulate) for _ in range(steps))
+            skip.check(steps, batches, max(left, 0), "the last epoch ends")
+        skip.drop(self.data.next, steps, batches, "the data ends", logs=self._rank == 0)
 
     def warn_of_other_length(self, total: int) -> None:
         """After `load_position`, for a loop whose `total` may have been computed from epochs."""

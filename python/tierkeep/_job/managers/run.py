@@ -74,7 +74,7 @@ class Run:
         self._begin()
         #: The request of `--rollback-to`, until the first step after it.
         self._pending: rollback.Pending | None = None
-        request = _rollback.parse(launcher.rollback_to())
+        request = self.job.rollback(launcher.rollback_to())
         if request is not None and self._restorer.is_pending(request):
             self._pending = rollback.Pending(request, self.ckpt)
         #: The folder of the manager that the run belongs to.

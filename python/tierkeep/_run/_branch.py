@@ -1,0 +1,103 @@
+"""`Branch`: a run that begins with a checkpoint of the tierkeep run that `resume_from` names.
+
+That checkpoint takes the place of the run's own, so every way in restores it as it resumes.
+
+# Invariants
+
+- The parent is only read, and only while the branch has no checkpoint.
+- All ranks take the same checkpoint, even if the parent is running.
+- The first step is saved to all tiers. From then on the parent may be deleted.
+"""
+
+from __future__ import annotations
+
+import os
+
+from tierkeep._base import _advice, _status
+from tierkeep._base.settings._address import is_url, run_key
+from tierkeep._run._session import Session
+from tierkeep._state._script import Parent
+from tierkeep._tierkeep import Found, Reader
+from tierkeep._weights import _formats
+from tierkeep.errors import CheckpointNotFoundError, InvalidError
+
+
+def is_of_other_tool(source: str) -> bool:
+    """Whether `resume_from` names files. A run's folder may have some, from before or after it."""
+    if is_url(source) or not os.path.exists(source):
+        return False
+    if not os.path.isdir(os.path.join(source, "attempts")):
+        return True
+    return bool(_formats.checkpoints(source))
+
+
+def _newest(reader: Reader) -> int | None:
+    """The step that the run would resume from. A running job soon overwrites that one in RAM, so
+    then this is the newest one on its disk or in its bucket.
+    """
+    step = reader.latest_step()
+    if step is None or not reader.is_running():
+        return step
+    stored = (row["step"] for row in reader.steps() if row["sealed"] and row["in_lineage"])
+    return max((one for one in stored if one <= step), default=step)
+
+
+class Branch:
+    """One rank's part. `step` is `resume_step`."""
+
+    def __init__(self, session: Session, source: str, step: int | None) -> None:
+        self._session, self._source, self._step = session, source, step
+        #: The parent's tiers and its checkpoint, until the next `find` of the run.
+        self.reader: Reader | None = None
+        self.found: Found | None = None
+
+    def find(self, *, read_only: bool) -> Found:
+        """All ranks call this, unless `read_only`."""
+        session = self._session
+        if self.is_own_run():
+            raise self.own_run_error()
+        options = dict(session.storage_options or {}) if is_url(self._source) else {}
+        try:
+            reader = Reader(self._source, session.ram_dir, options)
+            step = _newest(reader) if self._step is None else self._step
+            found = reader.choose_for(session.rank, step)
+        except CheckpointNotFoundError as error:
+            raise CheckpointNotFoundError(
+                f"resume_from={self._source!r} has no checkpoint to continue from: {error}"
+            ) from None
+        if not read_only:
+            own = f"{found.step} {found.attempt}"
+            if (agreed := session.handle.agree_on_init(own)) != own:
+                found = reader.choose_for(session.rank, *map(int, agreed.split()))
+            if session.is_first:
+                _status.report(f"{session.name} branches from step {found.step} of {self._source}")
+        self.reader, self.found = reader, found
+        return found
+
+    def forget(self) -> None:
+        self.reader = self.found = None
+
+    def parent(self, step: int) -> Parent:
+        """For the branch's checkpoints."""
+        return Parent(run_key(self._source), step)
+
+    def check(self, parent: Parent | None, step: int) -> None:
+        """Raises if the run, which is at `step` and has this `parent`, is another branch."""
+        if parent is None or parent.run != run_key(self._source):
+            return
+        if self._step not in (None, parent.step):
+            raise InvalidError(
+                f"{self._session.name} has branched from step {parent.step} of {self._source}, and "
+                f"is at step {step}. To branch from step {self._step}, "
+                f"{_advice.new_run(self._session.advisor.used)}"
+            )
+
+    def is_own_run(self) -> bool:
+        return run_key(self._source) == run_key(self._session.name)
+
+    def own_run_error(self) -> InvalidError:
+        back = "" if self._step is None else f", or go back with {_advice.go_back(self._step)}"
+        return InvalidError(
+            f"resume_from names this run itself, {self._source}: give a branch a path of its own. "
+            f"To continue this run, leave out resume_from{back}"
+        )
