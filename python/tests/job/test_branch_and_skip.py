@@ -1,4 +1,4 @@
-"""Branches, and rollbacks that skip data, train on the batches and to the weights of a plain job."""
+"""Branches, and rollbacks that skip data, get the batches and the weights of a plain job."""
 
 import functools
 import json
@@ -315,6 +315,11 @@ def test_branch_onto_another_history_is_refused(run):
     for source, step in ((run, 3), (run.with_name("missing"), None)):
         with pytest.raises(tierkeep.CheckpointNotFoundError, match="resume_from"):
             counted(run.with_name("new"), 8, resume_from=source, resume_step=step)
+    with (
+        tierkeep.Checkpointer(run.with_name("new"), init_from=run) as ckpt,
+        pytest.raises(tierkeep.CheckpointNotFoundError, match="resume_step=2"),
+    ):
+        ckpt.restore({"seen": []}, step=2)
     assert [tierkeep.latest_step(one) for one in (run, other, branch)] == [6, 2, 4]
 
 

@@ -258,11 +258,7 @@ def test_newer_step_is_never_silently_ignored_in_a_folder_shared_by_dcp_and_tier
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(6, state)
     dcp.save(state, checkpoint_id=run / "step-3")
-    with (
-        pytest.raises(tierkeep.InvalidError, match="has step 6 of tierkeep"),
-        tierkeep.Checkpointer(run.with_name("new"), resume_from=run) as ckpt,
-    ):
-        ckpt.restore(state)
+    assert resumed(run.with_name("new"), run, state) == 6
     dcp.save(state, checkpoint_id=run / "step-7")
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(state)

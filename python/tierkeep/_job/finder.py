@@ -12,6 +12,7 @@ from tierkeep._job.parts import HasParts, parts_of
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._request import Request
 from tierkeep._run import _atexit, _rollback
+from tierkeep._run._branch import is_of_other_tool
 from tierkeep._run._restorer import Part, fill
 from tierkeep._state._script import split_record
 from tierkeep._tierkeep import Found, Reader
@@ -57,17 +58,17 @@ class Finder:
         a checkpoint with all ranks, and begins an attempt that resumes from it. With `may_branch`,
         the caller passes the result to `reader`.
         """
-        source, branch = self._restorer.resume_from, self._restorer.branch
-        if source is not None and branch is None:
+        source = self._restorer.resume_from
+        if source is not None and is_of_other_tool(source):
             advice = _OTHER_LOADS.get(self._session.advisor.way_in, "let the framework load it")
             raise InvalidError(
-                f"resume_from={source!r} is no tierkeep run, so only Checkpointer.restore loads it. "
-                f"To continue from an old checkpoint, leave it out, and {advice}"
+                f"resume_from={source!r} is no tierkeep run, so only Checkpointer.restore loads "
+                f"it. To continue from an old checkpoint, leave it out, and {advice}"
             )
         if source is not None and not may_branch:
             raise InvalidError(
-                "this framework cannot branch with resume_from. Leave it out, and create the branch "
-                f"with `tierkeep restore {source} --step N --to {self._session.name}`"
+                "this framework cannot branch with resume_from. Leave it out, and create the "
+                f"branch with `tierkeep restore {source} --step N --to {self._session.name}`"
             )
         _atexit.before_restore(self._session.name)
         found = self._restorer.find(

@@ -23,12 +23,16 @@ from tierkeep.errors import CheckpointNotFoundError, InvalidError
 
 
 def is_of_other_tool(source: str) -> bool:
-    """Whether `resume_from` names files. A run's folder may have some, from before or after it."""
+    """Whether `resume_from` names files. If a run's folder has some, the newer step counts."""
     if is_url(source) or not os.path.exists(source):
         return False
     if not os.path.isdir(os.path.join(source, "attempts")):
         return True
-    return bool(_formats.checkpoints(source))
+    steps = [one.step for one in _formats.checkpoints(source)]
+    if not steps or None in steps:
+        return bool(steps)
+    ours = Reader(source).latest_step()
+    return ours is None or any(step is not None and step > ours for step in steps)
 
 
 def _newest(reader: Reader) -> int | None:
@@ -47,7 +51,7 @@ class Branch:
 
     def __init__(self, session: Session, source: str, step: int | None) -> None:
         self._session, self._source, self._step = session, source, step
-        #: The parent's tiers and its checkpoint, until the next `find` of the run.
+        #: The parent's tiers and its checkpoint, after `find`.
         self.reader: Reader | None = None
         self.found: Found | None = None
 
@@ -62,8 +66,9 @@ class Branch:
             step = _newest(reader) if self._step is None else self._step
             found = reader.choose_for(session.rank, step)
         except CheckpointNotFoundError as error:
+            files = ". Download another tool's checkpoint first" if is_url(self._source) else ""
             raise CheckpointNotFoundError(
-                f"resume_from={self._source!r} has no checkpoint to continue from: {error}"
+                f"resume_from={self._source!r} has no complete checkpoint: {error}{files}"
             ) from None
         if not read_only:
             own = f"{found.step} {found.attempt}"
@@ -73,9 +78,6 @@ class Branch:
                 _status.report(f"{session.name} branches from step {found.step} of {self._source}")
         self.reader, self.found = reader, found
         return found
-
-    def forget(self) -> None:
-        self.reader = self.found = None
 
     def parent(self, step: int) -> Parent:
         """For the branch's checkpoints."""

@@ -48,7 +48,7 @@ from tierkeep._state._script import Script, Values, split_record
 from tierkeep._state.torch import _fsdp1, _late_ddp, _loader_start
 from tierkeep._state.torch._gradients import Gradients
 from tierkeep._tierkeep import Found
-from tierkeep.errors import InvalidError, TierkeepError
+from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
 
@@ -156,9 +156,8 @@ class Restorer:
             )
         self.resume_from, self._resume_step = resume_from, resume_step
         self._session, self.policy, self.init_from = session, policy, init_from
+        #: From `find` on, if `resume_from` names no other tool's checkpoint.
         self.branch: Branch | None = None
-        if resume_from is not None and not is_of_other_tool(resume_from):
-            self.branch = Branch(session, resume_from, resume_step)
         self.saves = saves
         #: Whether the job will leave out data if a rollback asks for that.
         self.can_skip = False
@@ -455,11 +454,12 @@ class Restorer:
                 "rollback_to chooses the step that training resumes from: leave out step, "
                 "attempt, rollback, read_only and fresh"
             )
-        if self.branch is not None:
-            self.branch.forget()
+        self.branch = None
+        if self.resume_from is not None and not is_of_other_tool(self.resume_from):
+            self.branch = Branch(self._session, self.resume_from, self._resume_step)
         if read_only:
             if step is None and attempt is None and not self._has_checkpoint():
-                return self.branch and self.branch.find(read_only=True)
+                return self.branch.find(read_only=True) if self.branch else None
             return self._session.reader().choose_for(self._session.rank, step, attempt)
         if rollback and step is None:
             raise InvalidError("rollback=True needs the step to go back to: add step=")
@@ -473,7 +473,7 @@ class Restorer:
         accept_older = None if accept_older is None else bool(accept_older)
         if rollback_to is not None:
             self.failed_step = rollback_to.step
-        with self._session.advisor.choosing:
+        with self._session.advisor.choosing, self._naming_branch(step):
             found = self._session.begin(how, step, attempt, accept_older, rollback_to)
             self.script.record_rollbacks(self._session.handle.rollbacks())
             self.goes_back = rollback_to is not None and self.is_pending(rollback_to)
@@ -491,6 +491,27 @@ class Restorer:
         self.skipped_steps = self._steps_to_skip(rollback_to) if self.goes_back else 0
         self.owes_first_step = self.is_parent(found) or self.skipped_steps > 0
         return found
+
+    @contextlib.contextmanager
+    def _naming_branch(self, step: int | None) -> Iterator[None]:
+        """A script that names a step and a source may mean a step of that source."""
+        try:
+            yield
+        except CheckpointNotFoundError as error:
+            source = self.init_from or self.resume_from
+            if source is None or step is None or is_of_other_tool(source):
+                raise
+            raise CheckpointNotFoundError(
+                f"{error}: step= names a step of this run. To continue from step {step} of "
+                f"{source}, pass resume_from={source!r}, resume_step={step} to Checkpointer. For "
+                f"only its weights, run `tierkeep restore {source} --step {step} --to COPY`, and "
+                "pass that copy as init_from"
+            ) from None
+
+    def note_first_save(self) -> None:
+        """Ends `owes_first_step`."""
+        self.owes_first_step = False
+        self.branch = None  # It has the parent's values in memory.
 
     def _steps_to_skip(self, request: _rollback.Rollback | None) -> int:
         """For a pending request. With step 0, a branch skips at its beginning."""

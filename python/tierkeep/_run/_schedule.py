@@ -248,7 +248,7 @@ class Schedule:
         self._kept.was_saved(step, metrics)
         self.unsaved.forget()
         if self._restorer.owes_first_step:
-            self._restorer.owes_first_step = False
+            self._restorer.note_first_save()
             self._session.promote(step)
         if self.owed is not None and not self._update.is_waiting:
             owed, self.owed = self.owed, None

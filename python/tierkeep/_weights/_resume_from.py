@@ -18,7 +18,6 @@ from typing import Any
 from tierkeep._base import _advice
 from tierkeep._base._advice import some
 from tierkeep._base._notes import add_note
-from tierkeep._base.settings._address import is_url
 from tierkeep._restore import _rename
 from tierkeep._restore._context import Job
 from tierkeep._restore._plan import Plan, RestoreOptions
@@ -53,13 +52,11 @@ def resume(
     threads: int | None,
 ) -> tuple[str, int, Any]:
     """Fills `state`. Returns the path of the checkpoint, its step and the restored state."""
-    if is_url(source):
-        raise InvalidError(f"resume_from reads files and folders: download or mount {source}")
     path = source if os.path.isfile(source) else _sources.newest(source, agree)
     if path is None:
         raise CheckpointNotFoundError(
-            f"{source} has no complete checkpoint of torch.save, DCP, Orbax or the Trainer. To "
-            "continue a run of tierkeep, give its path to Checkpointer instead"
+            f"{source} has no complete checkpoint of tierkeep, torch.save, DCP, Orbax or the "
+            "Trainer: check the path"
         )
     weights = _opened(path, options)
     view, numbers = View(weights), Rng().state_dict()

@@ -168,9 +168,9 @@ class Keeper:
             places = [place for place in places if place.is_within_pass]
         if len(places) != 1:
             raise InvalidError(
-                f"cannot skip the data of {steps} steps, because no single prepared loader was being "
-                "read at that step: go back to a step within an epoch, or prepare only the training "
-                "loader before the restore"
+                f"cannot skip the data of {steps} steps, because no single prepared loader was "
+                "being read at that step: go back to a step within an epoch, or prepare only the "
+                "training loader before the restore"
             )
         places[0].skipped = steps, steps * self.accelerator.gradient_accumulation_steps
 
