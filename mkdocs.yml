@@ -60,6 +60,7 @@ nav:
   - Work with a run:
       - Work with a run: docs/start/runs.md
       - Branch, skip data and average: docs/guides/experiments.md
+      - Logs and reinforcement learning: docs/guides/recipes.md
       - Import and export: docs/guides/export.md
   - Clusters:
       - Buckets: docs/guides/buckets.md

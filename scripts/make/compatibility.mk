@@ -20,6 +20,8 @@
 # Of these files, the tests of the system tier run too.
 ADAPTER_TESTS := $(call test-files,accelerate dcp deepspeed deepspeed_ranks export_state jax \
 	killed_adapters lightning lightning_best orbax resume_from sharded torch_checkpointing transformers)
+# Their packages are pinned for the newest environment only.
+RECIPE_TESTS := python/tests/docs/test_recipes.py
 QUICK_TESTS := $(call test-files,accelerate killed_adapters nnx trainable_only transformers \
 	trainer_versions) python/tests/adapters/test_dcp.py::test_async_save_captures_the_state_at_call_time
 
@@ -37,7 +39,8 @@ install-oldest install-between: install-%: develop
 	@$(BIN)/uv pip install --quiet --no-cache --python build/$* --reinstall --no-deps build/test-wheel/*.whl
 
 test-oldest test-between: test-%: install-%
-	$(call older-tests,default,python/tests --tier default --tier slow $(addprefix --ignore ,$(ADAPTER_TESTS))); code=$$?; \
+	$(call older-tests,default,python/tests --tier default --tier slow $(addprefix --ignore ,$(ADAPTER_TESTS) \
+		$(RECIPE_TESTS))); code=$$?; \
 	$(call older-tests,adapters,$(ADAPTER_TESTS)) && exit $$code
 
 quick-oldest quick-between: quick-%: install-%

@@ -6,8 +6,8 @@
 #+                 lock the newest versions of the Python packages in python/requirements/locked/*.txt
 #+
 
-.PHONY: can-build can-demo can-test setup torch nvrx constraints is-root system-tools lab-tools faketime slurm \
-	browser prometheus kube-tools chart-tools machine-tools
+.PHONY: can-build can-demo can-test setup torch nvrx recipes constraints is-root system-tools lab-tools faketime \
+	slurm browser prometheus kube-tools chart-tools machine-tools
 
 can-build can-demo can-test: can-%:
 	@scripts/prerequisites.sh $* $(VENV) $(PYTHON)
@@ -66,6 +66,13 @@ nvrx: $(NVRX)
 $(NVRX): $(SETUP) python/requirements/nvrx.txt
 	@rm -rf $(VENV)/nvrx
 	@$(INSTALL) --no-deps --target $(VENV)/nvrx --requirement python/requirements/nvrx.txt
+	@touch $@
+
+recipes: $(RECIPES)
+
+$(RECIPES): $(SETUP) python/requirements/recipes.txt
+	@rm -rf $(VENV)/recipes
+	@$(INSTALL) --no-deps --target $(VENV)/recipes --requirement python/requirements/recipes.txt
 	@touch $@
 
 constraints: $(TOOLS)

@@ -83,7 +83,7 @@ long-sim:
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SCENARIO=status SEEDS=500
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim NODES=1000 SEEDS=3
 
-long-system: system-tools $(ZOO) $(NVRX) compile wheel
+long-system: system-tools $(ZOO) $(NVRX) $(RECIPES) compile wheel
 	TIERKEEP_MODEL_CASES=50 $(call python-tests,default,--tier slow --numprocesses 3 --dist loadfile)
 	TIERKEEP_NODE_KILLS=40 $(call python-tests,system,--timeout 3600)
 

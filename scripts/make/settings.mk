@@ -41,6 +41,7 @@ DIST := $(VENV)/.dist-done
 ZOO := $(VENV)/.zoo-done
 LOADERS := $(VENV)/.loaders-done
 NVRX := $(VENV)/.nvrx-done
+RECIPES := $(VENV)/.recipes-done
 BENCH := $(VENV)/.bench-done
 WHEEL := $(VENV)/.wheel-installed
 AUDIT := $(VENV)/audit

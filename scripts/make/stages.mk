@@ -52,7 +52,7 @@ slow-rust: $(SETUP)
 	@echo "again, with an agent" >&2
 	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-hosted,$(CORE_TESTS),$(HOSTED_TESTS:%=%::) --skip peers::)
 
-slow-python: $(SETUP) develop
+slow-python: $(SETUP) $(RECIPES) develop
 	$(call python-tests,slow,--numprocesses 2 --dist loadfile)
 
 # The one test that is left out is a measurement.
@@ -61,5 +61,5 @@ system-rust: system-tools
 	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-system-hosted,$(CORE_TESTS),--ignored bad_input::)
 
 # The slow tests use the cores while the others wait for their nodes.
-system-python: system-tools compile develop
+system-python: system-tools $(RECIPES) compile develop
 	$(call python-tests,system,--tier slow --numprocesses 4 --dist loadfile)
