@@ -90,7 +90,13 @@ Examples:
     Put(Put),
     /// List a run's checkpoints, and mark the one that the job resumes from. Without RUN, list the runs in
     /// this machine's memory
-    #[command(after_help = "Example: tierkeep ls ckpt/gpt")]
+    ///
+    /// For a folder or bucket prefix that contains runs, up to three levels deep, print one row for each run:
+    /// its newest step, size, age, state and best metric
+    #[command(after_help = "\
+Examples:
+  tierkeep ls ckpt/gpt
+  tierkeep ls s3://bucket/sweep")]
     Ls(Ls),
     /// Show the tensors and values of a checkpoint, and where it is stored
     #[command(after_help = "Example: tierkeep inspect ckpt/gpt --tensors 'model/*'")]
@@ -400,7 +406,8 @@ pub(crate) struct CheckpointArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
-    /// The run's folder or bucket URL [default: list the runs in this machine's memory]
+    /// The run's folder or bucket URL, or one that contains runs [default: list the runs in this machine's
+    /// memory]
     #[arg(value_name = "RUN")]
     pub(crate) dest: Option<PathBuf>,
     /// List the runs of all nodes, with their memory and disk space

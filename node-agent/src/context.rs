@@ -57,10 +57,18 @@ impl Context<'_> {
         &self,
         is_checked: impl Fn(u64) -> bool,
     ) -> Result<(Reader, Overview), Failure> {
-        let is_sound = |info: &StepInfo| !matches!(info.reach, Availability::Broken(_));
-        let is_good = |view: &Overview| view.trouble.is_empty() && view.steps.iter().all(is_sound);
-        Ok(self.open()?.settled(|reader| reader.overview_checking(&is_checked), is_good)?)
+        overview_of(&self.open()?, is_checked)
     }
+}
+
+/// The same as [`Context::overview`], for a run that is open already.
+pub(crate) fn overview_of(
+    reader: &Reader,
+    is_checked: impl Fn(u64) -> bool,
+) -> Result<(Reader, Overview), Failure> {
+    let is_sound = |info: &StepInfo| !matches!(info.reach, Availability::Broken(_));
+    let is_good = |view: &Overview| view.trouble.is_empty() && view.steps.iter().all(is_sound);
+    Ok(reader.settled(|reader| reader.overview_checking(&is_checked), is_good)?)
 }
 
 /// The checkpoint that `which` selects, and the ranks that saved it. Prints a warning for each checkpoint

@@ -21,7 +21,7 @@ pub(crate) fn metrics(metrics: &BTreeMap<String, f64>) -> String {
 }
 
 /// Five significant digits, as `%.5g` prints them.
-fn number(x: f64) -> String {
+pub(crate) fn number(x: f64) -> String {
     if x == 0.0 || !x.is_finite() {
         return x.to_string().to_lowercase();
     }

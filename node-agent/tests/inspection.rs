@@ -88,7 +88,10 @@ fn wrong_paths_give_readable_errors() {
     let file = place.root().join("file");
     std::fs::File::create(&file).unwrap();
     place.tierkeep(&["ls", file.to_str().unwrap()]).fails(1, "is a file");
-    place.tierkeep(&["ls", place.root().to_str().unwrap()]).fails(3, "holds no run").hints("/run");
+    let root = place.root();
+    let root = root.to_str().unwrap();
+    place.tierkeep(&["ls", root]).ok().prints("STATE").prints("run ");
+    place.tierkeep(&["ls", root, "--step", "1"]).fails(3, "holds no run").hints("/run");
     place.tierkeep(&["ls"]).ok().prints("NEWEST STEP").prints("/run");
     assert_eq!(place.on("gc", &["--keep-last", "0"]).code, 2);
     assert_eq!(place.on("gc", &["--keep-every", "5"]).code, 2);

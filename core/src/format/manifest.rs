@@ -442,7 +442,7 @@ pub(crate) fn manifest_label(key: &CheckpointKey, rank: Rank) -> String {
 }
 
 /// Metrics as JSON. A loss may be NaN, for which JSON has no number.
-mod metrics_json {
+pub mod metrics_json {
     use std::collections::BTreeMap;
 
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
@@ -454,7 +454,8 @@ mod metrics_json {
         Word(String),
     }
 
-    pub(super) fn serialize<S: Serializer>(
+    /// Writes NaN and infinity as strings.
+    pub fn serialize<S: Serializer>(
         metrics: &BTreeMap<String, f64>,
         s: S,
     ) -> Result<S::Ok, S::Error> {

@@ -10,11 +10,24 @@ use crate::{
         holds::{Facts, Hold, awaiting_upload, holds},
         survey::CheckpointListing,
     },
-    config::best::KeepBest,
+    config::best::{KeepBest, Mode},
     error::Result,
     format::{manifest::Meta, paths::CheckpointKey},
     tier::TierKind,
 };
+
+/// The best checkpoint of a run, by its `keep_best`.
+#[derive(Clone, Debug, serde::Serialize)]
+pub struct Best {
+    /// The metric's name.
+    pub metric: String,
+    /// Which values are good.
+    pub mode: Mode,
+    /// The best value.
+    pub value: f64,
+    /// The step that has it.
+    pub step: u64,
+}
 
 impl Reader {
     /// The run's `keep_best`, if it has recorded one.
@@ -38,17 +51,9 @@ impl Reader {
     /// The best step by the recorded `keep_best`, and the metric's name, if they can be read.
     #[must_use]
     pub fn best_step(&self) -> Option<(u64, String)> {
-        let best = KeepBest { count: 1, ..self.recorded_best().ok()?? };
-        let steps = self.overview_checking(|_| false).ok()?.steps.into_iter();
-        let score = |it: StepInfo| {
-            Some((it.key.step.0, best.score_of(*it.metrics.get(&best.metric)?, it.non_finite)?))
-        };
-        let complete =
-            steps.filter(|it| it.in_lineage && matches!(it.reach, Availability::Complete(_)));
-        Some((
-            best.choose(&BTreeMap::from_iter(complete.filter_map(score))).pop_first()?,
-            best.metric,
-        ))
+        let rule = self.recorded_best().ok()??;
+        let best = best_among(&self.overview_checking(|_| false).ok()?.steps, &rule)?;
+        Some((best.step, best.metric))
     }
 
     /// The reasons to keep each of `steps` on the disk or in the bucket, by the run's settings.
@@ -79,6 +84,24 @@ impl Reader {
         let all = holds(rules, &facts).into_iter();
         Some(all.map(|(key, holds)| (key, holds.into_iter().map(Hold::word).collect())).collect())
     }
+}
+
+/// The best of the complete checkpoints of the lineage.
+pub(super) fn best_among(steps: &[StepInfo], rule: &KeepBest) -> Option<Best> {
+    let complete =
+        steps.iter().filter(|it| it.in_lineage && matches!(it.reach, Availability::Complete(_)));
+    let mut values = BTreeMap::new();
+    let mut scores = BTreeMap::new();
+    for info in complete {
+        if let Some(&value) = info.metrics.get(&rule.metric)
+            && let Some(score) = rule.score_of(value, info.non_finite)
+        {
+            values.insert(info.key.step.0, value);
+            scores.insert(info.key.step.0, score);
+        }
+    }
+    let step = KeepBest { count: 1, ..rule.clone() }.choose(&scores).pop_first()?;
+    Some(Best { metric: rule.metric.clone(), mode: rule.mode, value: values[&step], step })
 }
 
 /// `None` if the tier has no shard of the step.

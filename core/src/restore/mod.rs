@@ -23,5 +23,7 @@ pub(crate) mod removal;
 pub(crate) mod reshard;
 pub mod shard;
 pub(crate) mod sources;
+pub mod summary;
+pub mod sweep;
 pub mod verify;
 pub(crate) mod view;

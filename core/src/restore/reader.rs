@@ -156,6 +156,16 @@ impl Reader {
         ram_root: Option<&Path>,
         options: &Options,
     ) -> Result<Self> {
+        Self::open_in(destination, ram_root, options, None)
+    }
+
+    /// The same, with the run's `bucket` if that is open already.
+    pub(super) fn open_in(
+        destination: &Path,
+        ram_root: Option<&Path>,
+        options: &Options,
+        bucket: Option<Arc<dyn Tier>>,
+    ) -> Result<Self> {
         let destination = &*config::absolute(destination)?;
         let root = config::ram_root(ram_root);
         let mut tiers: Vec<Arc<dyn Tier>> = Vec::new();
@@ -168,7 +178,7 @@ impl Reader {
             tiers.push(Arc::new(MemoryTier::reader(&in_files)));
         }
         if let Some(url) = destination.to_str().filter(|text| is_url(text)) {
-            let bucket = object::open(url, options)?;
+            let bucket = bucket.map_or_else(|| object::open(url, options), Ok)?;
             if tiers.is_empty() {
                 tiers.extend(ram_beside_a_disk(&root, destination, &*bucket)?);
             }

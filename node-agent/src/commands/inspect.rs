@@ -19,7 +19,7 @@ use tierkeep::{
     util::text::shell_word,
 };
 
-use super::{Context, branch_in_words, no_run, no_step, parent_of, state_text, state_word};
+use super::{Context, branch_in_words, no_run, no_step, state_text, state_word};
 use crate::{
     cli::Inspect,
     exit::{Failure, NOT_FOUND, OK, code_of, print_line, tier_name},
@@ -195,7 +195,7 @@ fn head(
         text::bytes(info.bytes()),
         text::count(info.shards.len(), "shard")
     )?;
-    if let Some(parent) = parent_of(reader, info) {
+    if let Some(parent) = reader.parent_of(info) {
         writeln!(out, "{}", branch_in_words(&parent))?;
     }
     Ok(())
@@ -331,7 +331,7 @@ fn data<'a>(
         pinned: info.pinned,
         in_lineage: info.in_lineage,
         resume,
-        branch_of: parent_of(reader, info),
+        branch_of: reader.parent_of(info),
         bytes: info.bytes(),
         saved_unix_ms: info.saved_unix_ms,
         ranks,

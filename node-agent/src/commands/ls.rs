@@ -13,9 +13,10 @@ use tierkeep::{
     tier::TierKind,
 };
 
-use super::{Context, branch_in_words, no_run, no_step, parent_of, savers, state_text, state_word};
+use super::{Context, branch_in_words, no_run, no_step, savers, state_text, state_word, sweep};
 use crate::{
     cli::Ls,
+    context::overview_of,
     exit::{Failure, OK, code_of, hint_for, print_line, tier_name},
     text,
 };
@@ -79,13 +80,19 @@ struct BadData {
 }
 
 pub(super) fn run(context: &mut Context<'_>, args: &Ls) -> Result<i32, Failure> {
-    let (reader, mut view) = context.overview(|step| args.step == Some(step))?;
+    let reader = context.open()?;
+    // The overview reports a tier that does not answer.
+    let is_run = reader.has_files_of_run().unwrap_or(true);
+    if !is_run && args.step.is_none() && sweep::print(context)? {
+        return Ok(OK);
+    }
+    let (reader, mut view) = overview_of(&reader, |step| args.step == Some(step))?;
     if view.steps.is_empty() && view.trouble.is_empty() && reader.attempts()?.newest().is_none() {
         return Err(no_run(context.dest));
     }
     let kept = reader.kept_for(&view.steps);
     let newest = view.steps.iter().find(|info| Some(&info.key) == view.resume.as_ref());
-    let parent = newest.and_then(|info| parent_of(&reader, info));
+    let parent = newest.and_then(|info| reader.parent_of(info));
     if let Some(step) = args.step {
         view.steps.retain(|s| s.key.step.0 == step);
         if view.steps.is_empty() {

@@ -16,6 +16,7 @@ mod runs;
 mod health;
 mod status;
 mod rehearse;
+mod sweep;
 mod top;
 mod verify;
 
@@ -160,11 +161,6 @@ pub(crate) fn savers(info: &StepInfo) -> Vec<u32> {
     ranks.sort_unstable();
     ranks.dedup();
     ranks
-}
-
-/// The run from which this checkpoint's run has branched. `None` also if its manifest cannot be read.
-fn parent_of(reader: &Reader, info: &StepInfo) -> Option<Parent> {
-    Parent::of(reader.shard(&info.key, info.shards.first()?.rank).ok()?.manifest_bytes())
 }
 
 fn branch_in_words(Parent { run, step }: &Parent) -> String {

@@ -236,6 +236,11 @@ impl Address {
         &self.prefix
     }
 
+    /// Another prefix in the same bucket.
+    pub(super) fn with_prefix(&self, prefix: Path) -> Self {
+        Self { prefix, ..self.clone() }
+    }
+
     /// The address, and the environment variables that matter for it, for messages.
     pub(super) fn hint(&self) -> String {
         let variables = match self.scheme {

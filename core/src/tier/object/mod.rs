@@ -39,6 +39,7 @@ mod runtime;
 mod s3;
 mod s3_settings;
 mod settings;
+mod snapshot;
 mod upload;
 
 use std::{
@@ -77,11 +78,11 @@ use crate::{
 };
 
 /// A tier in a bucket, below one prefix.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ObjectTier {
     address: Address,
     store: Store,
-    creates: ObjectCreator,
+    creates: Arc<ObjectCreator>,
     wire: Arc<dyn StoreProtocol>,
     /// Parallel requests for one payload.
     requests: usize,
@@ -131,7 +132,13 @@ impl ObjectTier {
         let (store, creates, wire) = address.connect(options)?;
         drop(credentials);
         let stalled = STALLED;
+        let creates = Arc::new(creates);
         Ok(Self { address: address.clone(), store, creates, wire, requests, stalled })
+    }
+
+    /// The tier of the folder `dir` of this one. It shares this tier's client and connections.
+    pub(crate) fn below(&self, dir: &str) -> Result<Self> {
+        Ok(Self { address: self.address.with_prefix(self.path(dir)?), ..self.clone() })
     }
 
     /// Same tier, with a shorter limit for requests that make no progress. For tests.
