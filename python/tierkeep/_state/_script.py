@@ -106,6 +106,8 @@ class Record(NamedTuple):
     #: What training has frozen or unfrozen (`_state/torch/_trainable.py`).
     trainable: dict[str, Any] | None = None
     parent: Parent | None = None
+    #: `Models.source_files`.
+    source_files: dict[str, dict[str, str]] | None = None
 
     def settings(self) -> Values:
         """`values`, with the number of ranks that they were chosen for."""
@@ -209,6 +211,7 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
         )._replace(
             loop=fields.get("progress", fields.get("loop")),
             trainable=members.get("trainable"),
+            source_files=members.get("source_files"),
             parent=Parent(*map(parent.get, Parent._fields)) if parent else None,
             named=Named(*members["named"][:3]) if "named" in members else None,
         )
@@ -324,6 +327,7 @@ class Script:
                 "forms": self._forms,
                 "sources": self._models.sources(),
                 "named": self.named,
+                **({"source_files": files} if (files := self._models.source_files()) else {}),
                 **({"inputs": self._inputs} if self._inputs else {}),
                 **({"trainable": self._changes} if self._changes else {}),
                 **({"branch_of": self._parent._asdict()} if self._parent else {}),
@@ -361,7 +365,7 @@ class Script:
         self.continue_record(record)
         if record is not None and record.sources:
             self._models.find(state)
-            self._models.restore_sources(record.sources)
+            self._models.restore_sources(record.sources, record.source_files or {})
         if record is not None and record.seeds and record.rank != self._rank:
             separate(self._rank, self.seeds, record.seeds)
         if self._before is None or self._has_begun:

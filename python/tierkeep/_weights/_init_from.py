@@ -71,10 +71,11 @@ class Origin:
             )
             filling = _Filling(source, state, request, options._replace(grow=request.grow), where)
             filled = filling.run(threads)
+            files = _sources.generation_files(source.path) if isinstance(source, Weights) else {}
             for keys, live in _live.modules(state).items():
                 names = [at[-1] for at in filling.filled() if at[:-1] == keys]
                 if not isinstance(live, Trained):
-                    note_source(live, names, self.path)
+                    note_source(live, names, self.path, files)
             return filled, filling.summary()
         except TierkeepError as error:
             add_note(error, f"(init_from={self.path!r})")

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
 from collections.abc import Callable, Collection
+from pathlib import Path
 from typing import Any
 
 from tierkeep._base._advice import some
@@ -26,6 +28,7 @@ _MODELS = (
     "diffusion_pytorch_model.bin",
 )
 _ADAPTERS = ("adapter_model.safetensors", "adapter_model.bin")
+_GENERATION = "generation_config.json"
 _ENDINGS = (".safetensors", ".pt", ".pth", ".bin", ".ckpt", ".tar", ".npz", ".msgpack")
 
 
@@ -130,6 +133,18 @@ def file(path: str, allow_pickle: Collection[str]) -> Weights:
     return Weights(dict.fromkeys(home.tensors, home))
 
 
+def generation_files(weights: str) -> dict[str, str]:
+    """The generation settings and the config beside a file of weights, by name. Empty if there are
+    no such settings.
+    """
+    files = {}
+    for name in (_GENERATION, "config.json"):
+        # Only an export needs them, and `--config` can supply them there.
+        with contextlib.suppress(OSError, ValueError):
+            files[name] = json.dumps(json.loads(Path(weights).with_name(name).read_bytes()))
+    return files if _GENERATION in files else {}
+
+
 def read_json(path: str) -> Any:
     """The content of a JSON file."""
     try:
@@ -204,6 +219,9 @@ def _downloaded(address: str) -> str:
             others.append("adapter_config.json" if name in _ADAPTERS else "config.json")
             lacking = [other for other in others if fetch(os.path.join(folder, other)) is None]
             if not failures or lacking in ([], ["config.json"]):
+                if name in _MODELS and not name.startswith("diffusion"):
+                    with contextlib.suppress(UnavailableError):  # See `generation_files`.
+                        fetch(os.path.join(folder, _GENERATION))
                 return path
             break
     if failures:

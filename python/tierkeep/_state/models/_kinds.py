@@ -12,6 +12,7 @@ from tierkeep._state.torch import _wrappers
 _TRANSFORMERS, _DIFFUSERS = "transformers.modeling_utils", "diffusers.models.modeling_utils"
 LIBRARIES = (_TRANSFORMERS, _DIFFUSERS, "peft")
 SOURCE = "_tierkeep_init_from"
+SOURCE_FILES = "_tierkeep_source_files"
 
 
 def is_transformer(model: Any) -> bool:
@@ -45,7 +46,13 @@ def source_of(model: Any) -> str | None:
     return source
 
 
-def note_source(module: Any, filled: Iterable[str], source: str) -> None:
+def source_files_of(model: Any) -> dict[str, str]:
+    """The configs of that source by name, if it has generation settings."""
+    files: dict[str, str] = vars(base_of(model)).get(SOURCE_FILES, {})
+    return files
+
+
+def note_source(module: Any, filled: Iterable[str], source: str, files: dict[str, str]) -> None:
     """Called after `init_from` has filled these tensors of `module`."""
     names = _wrappers.as_in_torch(list(filled))
     for prefix, model in models_in(module):
@@ -54,3 +61,5 @@ def note_source(module: Any, filled: Iterable[str], source: str) -> None:
         below = [n for n in own if ".base_layer." in n and not re.search("embed|lm_head", n)]
         if below if adapters_of(model) else own:
             vars(base_of(model))[SOURCE] = source.removeprefix("hf://")
+            if files and is_transformer(base_of(model)):
+                vars(base_of(model))[SOURCE_FILES] = files

@@ -24,10 +24,12 @@ from tierkeep._state._paths import Keys
 from tierkeep._state.models._kinds import (
     LIBRARIES,
     SOURCE,
+    SOURCE_FILES,
     adapters_of,
     base_of,
     is_transformer,
     models_in,
+    source_files_of,
     source_of,
 )
 from tierkeep._state.torch._trained import Trained, model_of
@@ -73,11 +75,17 @@ class Models:
         """`source_of` each model that has one."""
         return {at: source for at, model in self._live() if (source := source_of(model))}
 
-    def restore_sources(self, saved: dict[str, str]) -> None:
+    def source_files(self) -> dict[str, dict[str, str]]:
+        """`source_files_of` each model that has some."""
+        return {at: files for at, model in self._live() if (files := source_files_of(model))}
+
+    def restore_sources(self, saved: dict[str, str], files: dict[str, dict[str, str]]) -> None:
         """After a resume, the weights still descend from those of the first start."""
         for at, model in self._live():
             if at in saved:
                 vars(base_of(model))[SOURCE] = saved[at]
+            if at in files:
+                vars(base_of(model))[SOURCE_FILES] = files[at]
 
     def _live(self) -> Iterator[tuple[str, Any]]:
         for (keys, inner), known in self._found.items():
