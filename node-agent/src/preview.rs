@@ -8,6 +8,34 @@ use tierkeep::state::{
 /// How many characters of a value are shown.
 const CHARS_MAX: usize = 60;
 
+/// Where `tierkeep.accelerate` stores the files of the script's save hooks, as pairs of a name and bytes.
+pub(crate) const HOOK_FILES: &str = "accelerator/files";
+
+/// The name of each of these files, and that of its tensor.
+pub(crate) fn hook_files(tree: &Value) -> Vec<(&str, &str)> {
+    fn child<'a>(value: &'a Value, name: &str) -> Option<&'a Value> {
+        match value {
+            Value::Object(state) => child(state, name),
+            Value::Dict(rows) => rows
+                .iter()
+                .find(|(key, _)| matches!(key, Value::Str(key) if key == name))
+                .map(|row| &row.1),
+            _ => None,
+        }
+    }
+    let Some(Value::List(files)) = HOOK_FILES.split('/').try_fold(tree, child) else {
+        return Vec::new();
+    };
+    let pairs = files.iter().filter_map(|file| match file {
+        Value::Tuple(pair) => match pair.as_slice() {
+            [Value::Str(name), Value::Tensor(bytes)] => Some((name.as_str(), &*bytes.name)),
+            _ => None,
+        },
+        _ => None,
+    });
+    pairs.collect()
+}
+
 /// Every plain value with its path, in the order of the tree. Tensors are left out, because they have a table
 /// of their own.
 pub(crate) fn values(tree: &Value) -> Vec<(String, String)> {

@@ -233,13 +233,19 @@ fn rank(
         writeln!(out, "  metric {} = {value}", text::safe(name))?;
     }
     let mut rows = vec![["TENSOR", "DTYPE", "SHAPE", "SIZE", "BOX"].map(String::from).to_vec()];
+    let tree = stored_tree(shard).unwrap_or(Value::None);
+    let files = preview::hook_files(&tree);
     for tensor in tensors(args, manifest) {
+        let file = files.iter().find(|(_, stored)| *stored == tensor.name);
         rows.push(vec![
             tensor.name.clone(),
             tensor.dtype.clone(),
             text::shape(&tensor.shape),
             text::bytes(tensor.at[1] - tensor.at[0]),
-            the_box(tensor),
+            file.map_or_else(
+                || the_box(tensor),
+                |(name, _)| format!("the file {}", text::safe(name)),
+            ),
         ]);
     }
     for tensor in elsewhere(args, manifest) {
