@@ -530,6 +530,13 @@ pub(crate) struct Export {
     /// With `--prefix model`, the tensor `model/layers.0.weight` is exported as `layers.0.weight`
     #[arg(long, value_name = "PATH")]
     pub(crate) prefix: Option<String>,
+    /// Export the model with this set of weights, such as an EMA: an entry of the state, or a folder that a
+    /// save hook has written. `model` selects the weights that the optimizer trains.
+    ///
+    /// If a step has several sets, an export to a folder fails without this flag or --prefix, and lists them.
+    /// --prefix names the model if it is not the entry `model`
+    #[arg(long, value_name = "NAME", conflicts_with = "state")]
+    pub(crate) weights: Option<String>,
     /// Keep `_orig_mod.` and `module.` in the tensors' names. torch.compile and DistributedDataParallel add
     /// these parts, and the export normally removes them
     #[arg(long)]
@@ -562,7 +569,8 @@ pub(crate) struct Export {
     /// Write the tensors with the names and shapes that they have in the checkpoint.
     ///
     /// Without this flag, an export to a folder renames and rearranges the tensors as `save_pretrained`
-    /// would. It does so according to the model's config, which is recorded in the checkpoint
+    /// would. It does so according to the model's config, which is recorded in the checkpoint. With a
+    /// schedule-free optimizer, this flag also gives the stored weights in place of the averaged ones
     #[arg(long)]
     pub(crate) raw: bool,
     /// Write the training state, including the optimizer, so that you can resume without tierkeep. --to is

@@ -54,6 +54,21 @@ pub(super) fn read(sources: &[ShardReader], output: &Output) -> Result<Vec<u8>, 
     Ok(all)
 }
 
+/// Reads windows that end within their tensors into memory.
+pub(super) fn read_all(
+    sources: &[ShardReader],
+    windows: &[Window<'_>],
+) -> Result<Vec<Vec<u8>>, Failure> {
+    let zeros = |Window { bytes, .. }: &Window<'_>| vec![0; (bytes.end - bytes.start) as usize];
+    let mut all: Vec<Vec<u8>> = windows.iter().map(zeros).collect();
+    read_windows(sources, windows, &mut |index, bytes, at| {
+        all[index][(at - windows[index].bytes.start) as usize..][..bytes.len()]
+            .copy_from_slice(bytes);
+        Ok(())
+    })?;
+    Ok(all)
+}
+
 fn copy(
     sources: &[ShardReader],
     tensors: &[(&Output, u64)],
@@ -70,7 +85,7 @@ fn copy(
     average::write(tensors, write)
 }
 
-/// Gives `sink` each byte of the windows once, in the order of the payloads.
+/// Gives `sink` each byte of the windows once, in the order of the payloads. It never splits a float.
 pub(super) fn read_windows(
     sources: &[ShardReader],
     windows: &[Window<'_>],
@@ -84,6 +99,19 @@ pub(super) fn read_windows(
     });
     let mut jobs: Vec<Job<'_>> = all.filter(|job| job.at[0] < job.at[1]).collect();
     jobs.sort_by_key(|job| (job.piece.source, job.at));
+    // The weights in a hook's file are not aligned, so a chunk may end within a number.
+    let mut begun = vec![Vec::new(); windows.len()];
+    let sink: WindowSink<'_> = &mut |index, bytes, at| {
+        let Output { cast_from, dtype, .. } = windows[index].output;
+        let size = cast::float_of(cast_from.unwrap_or(*dtype)).map_or(1, |float| float.bytes());
+        if begun[index].is_empty() && bytes.len().is_multiple_of(size) {
+            return sink(index, bytes, at);
+        }
+        let at = at - begun[index].len() as u64;
+        let mut joined = [&begun[index], bytes].concat();
+        begun[index] = joined.split_off(joined.len() / size * size);
+        sink(index, &joined, at)
+    };
     for jobs in jobs.chunk_by(|a, b| a.piece.source == b.piece.source) {
         read_source(&sources[jobs[0].piece.source], jobs, sink)?;
     }

@@ -1,7 +1,8 @@
 //! `--average` and `--average-last`: an export whose floats are the mean of several steps.
 //!
 //! The newest step decides names and files, and gives all other values. Each step has a plan of its own, so
-//! the steps may differ in their tiers and their sharding.
+//! the steps may differ in their tiers and their sharding. The weights of a schedule-free optimizer are
+//! computed here too, as a mean of one term.
 //!
 //! # Invariants
 //!
@@ -29,7 +30,7 @@ use super::{
     folder::Folder,
     listed,
     output::{Output, Sink},
-    plan::{Plan, TensorSelection, plan},
+    plan::Plan,
 };
 use crate::{
     cli,
@@ -56,6 +57,33 @@ pub(super) struct Step {
 pub(super) struct Term {
     step: Rc<Step>,
     output: Output,
+    /// The term is `output.lerp(end, weight)`.
+    towards: Option<(Output, f64)>,
+}
+
+/// Makes `output`, which `step` stores, `output.lerp(end, weight)`.
+pub(super) fn lerp(
+    output: &mut Output,
+    step: &Rc<Step>,
+    end: &Output,
+    weight: f64,
+) -> Result<(), Failure> {
+    let sums = |it: &Output| {
+        cast::float_of(it.dtype)
+            .filter(|_| cast::is_float(it.dtype) || output.dtype == end.dtype)
+            .map(numbers::Float::of_sums)
+    };
+    if sums(output).is_none() || sums(output) != sums(end) {
+        let why = format!(
+            "cannot average {} as {} with {} as {}",
+            output.path, output.dtype, end.path, end.dtype
+        );
+        return Err(Failure::own(FAILED, why, "--raw exports the stored tensors"));
+    }
+    let term =
+        Term { step: step.clone(), output: output.clone(), towards: Some((end.clone(), weight)) };
+    (output.mean_of, output.pieces) = ([term].into(), Vec::new());
+    Ok(())
 }
 
 /// The steps that the arguments select, oldest first. The last one is `newest`. Empty without these flags.
@@ -103,7 +131,7 @@ pub(super) fn choose(
 pub(super) fn add_terms(
     newest: &mut Plan,
     steps: &[Rc<Step>],
-    wanted: &TensorSelection<'_>,
+    plan: impl Fn(&Rc<Step>) -> Result<Plan, Failure>,
 ) -> Result<(), Failure> {
     let Some(last) = steps.last() else { return Ok(()) };
     let hint = "average other steps, or select other tensors with --prefix or --include";
@@ -113,7 +141,7 @@ pub(super) fn add_terms(
     };
     let mut terms = vec![Vec::new(); newest.outputs.len()];
     for step in steps {
-        let own = plan(&step.sources, wanted)?;
+        let own = plan(step)?;
         newest.differences.extend(own.differences);
         let mut own: HashMap<_, _> = own.outputs.into_iter().map(|o| (o.name.clone(), o)).collect();
         for (Output { name, dtype, shape, .. }, terms) in newest.outputs.iter().zip(&mut terms) {
@@ -122,7 +150,8 @@ pub(super) fn add_terms(
                 let how = format!("is {} {:?} and {dtype} {shape:?}", output.dtype, output.shape);
                 return Err(unlike(step, name, &how));
             }
-            terms.push(Term { step: step.clone(), output });
+            let lerp = output.mean_of.first().cloned();
+            terms.push(lerp.unwrap_or_else(|| Term { step: step.clone(), output, towards: None }));
         }
         if let Some(name) = own.keys().min() {
             return Err(unlike(step, name, "is in only one"));
@@ -187,7 +216,7 @@ struct Part<'a> {
 pub(super) fn write(tensors: &[(&Output, u64)], sink: Sink<'_>) -> Result<(), Failure> {
     let mut means = Vec::new();
     for (output, base) in tensors {
-        let Some(Term { step, output: saved }) = output.mean_of.last() else { continue };
+        let Some(Term { step, output: saved, .. }) = output.mean_of.last() else { continue };
         let place = saved.pieces.first().map(|piece| (piece.source, piece.at));
         means.extend(
             cast::float_of(saved.dtype).map(|it| (place, *output, *base, it, saved.bytes, step)),
@@ -223,23 +252,29 @@ fn write_batch(batch: &[Part<'_>], sums: &mut Vec<u8>, sink: Sink<'_>) -> Result
     sums.resize(last.sums.end, 0);
     let terms = &last.output.mean_of;
     for (index, Term { step, .. }) in terms.iter().enumerate() {
-        let windows = batch.iter().map(|Part { output, float, numbers, .. }| {
-            let size = float.bytes() as u64;
-            let bytes = numbers.start * size..numbers.end * size;
-            Window { output: &output.mean_of[index].output, bytes }
-        });
-        let mut add = |window: usize, bytes: &[u8], at: u64| {
-            let Part { float, numbers, sums: place, .. } = &batch[window];
-            let first = (at / float.bytes() as u64 - numbers.start) as usize;
-            numbers::add(
-                &mut sums[place.clone()][first * float.of_sums().bytes()..],
-                bytes,
-                *float,
-            );
-            Ok(())
+        let terms = || batch.iter().map(|part| (part, &part.output.mean_of[index]));
+        let plain = terms().filter(|(_, term)| term.towards.is_none());
+        add(step, &plain.map(|(part, term)| (part, &term.output)).collect::<Vec<_>>(), sums)?;
+        let lerps = || {
+            terms().filter_map(|(part, term)| Some((part, &term.output, term.towards.as_ref()?)))
         };
-        let read = read_windows(&step.sources, &windows.collect::<Vec<_>>(), &mut add);
-        read.map_err(|failure| unreadable(failure, step))?;
+        if lerps().next().is_some() {
+            let (mut starts, mut ends) = (vec![0; sums.len()], vec![0; sums.len()]);
+            add(
+                step,
+                &lerps().map(|(part, start, _)| (part, start)).collect::<Vec<_>>(),
+                &mut starts,
+            )?;
+            add(
+                step,
+                &lerps().map(|(part, _, (end, _))| (part, end)).collect::<Vec<_>>(),
+                &mut ends,
+            )?;
+            for (Part { float, sums: at, .. }, _, (_, weight)) in lerps() {
+                interpolate(&mut starts[at.clone()], &ends[at.clone()], *weight, *float);
+                numbers::add(&mut sums[at.clone()], &starts[at.clone()], float.of_sums());
+            }
+        }
     }
     let count = u16::try_from(terms.len()).unwrap_or(u16::MAX);
     for Part { output, float, base, numbers, sums: place } in batch {
@@ -254,6 +289,49 @@ fn write_batch(batch: &[Part<'_>], sums: &mut Vec<u8>, sink: Sink<'_>) -> Result
         }
     }
     Ok(())
+}
+
+/// Adds to the sums of each part the numbers that a tensor of `step` has there.
+fn add(step: &Step, parts: &[(&Part<'_>, &Output)], sums: &mut [u8]) -> Result<(), Failure> {
+    let float_of =
+        |(part, output): &(&Part<'_>, &Output)| cast::float_of(output.dtype).unwrap_or(part.float);
+    let windows = parts.iter().map(|pair @ (Part { numbers, .. }, output)| {
+        let size = float_of(pair).bytes() as u64;
+        Window { output, bytes: numbers.start * size..numbers.end * size }
+    });
+    let read =
+        read_windows(&step.sources, &windows.collect::<Vec<_>>(), &mut |index, bytes, at| {
+            let (part, float) = (parts[index].0, float_of(&parts[index]));
+            let first = (at / float.bytes() as u64 - part.numbers.start) as usize;
+            numbers::add(
+                &mut sums[part.sums.clone()][first * float.of_sums().bytes()..],
+                bytes,
+                float,
+            );
+            Ok(())
+        });
+    read.map_err(|failure| unreadable(failure, step))
+}
+
+/// `starts.lerp_(ends, weight)` as PyTorch computes it, on numbers of the type `float.of_sums()`.
+fn interpolate(starts: &mut [u8], ends: &[u8], weight: f64, float: numbers::Float) {
+    macro_rules! each {
+        ($float:ty, $weight:expr) => {
+            for (bytes, end) in starts.as_chunks_mut().0.iter_mut().zip(ends.as_chunks().0) {
+                let (start, end) = (<$float>::from_le_bytes(*bytes), <$float>::from_le_bytes(*end));
+                let (factor, from) =
+                    if $weight.abs() < 0.5 { ($weight, start) } else { ($weight - 1.0, end) };
+                *bytes = factor.mul_add(end - start, from).to_le_bytes();
+            }
+        };
+    }
+    #[allow(clippy::cast_possible_truncation)] // Rounds to the nearest.
+    let single = weight as f32;
+    if float == numbers::Float::F64 {
+        each!(f64, weight);
+    } else {
+        each!(f32, single);
+    }
 }
 
 fn unreadable(failure: Failure, step: &Step) -> Failure {

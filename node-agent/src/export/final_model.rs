@@ -10,9 +10,6 @@ use tierkeep::{
 use super::{Export, record::at};
 use crate::exit::print_line;
 
-/// Where Lightning's callbacks and hooks store weights that take the place of the module's own.
-const REPLACED: [&str; 2] =
-    ["lightning/state_dict", "lightning/callbacks/StochasticWeightAveraging/average_model_state"];
 /// Where the adapters name the script's hooks that run after the last save.
 const END_HOOKS: [&str; 2] = [
     "trainer/state/stateful_callbacks/TrainerControl/tierkeep_end_hooks",
@@ -57,15 +54,6 @@ pub(super) fn report(export: &Export<'_>, reader: &Reader) {
             "warning: these are the shards of Megatron-LM, and only Megatron can make a model of them: \
              start the job under tierkeep with --ckpt-step {step} --ckpt-convert-format torch_dist \
              --ckpt-convert-save FOLDER"
-        ));
-    }
-    let has_weights = |path: &&str| at(&tree, path).is_some_and(|it| !matches!(it, Value::None));
-    if let Some(other) = REPLACED.into_iter().find(has_weights)
-        && !args.prefix.as_ref().is_some_and(|prefix| prefix.starts_with(other))
-    {
-        print_line(&format!(
-            "warning: `model` has the weights that the optimizer trains. Lightning ends with others, as \
-             with weight averaging: --prefix {other} exports those"
         ));
     }
     if let Some(Value::Str(hooks)) = END_HOOKS.into_iter().find_map(|path| at(&tree, path))

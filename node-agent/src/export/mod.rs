@@ -15,10 +15,13 @@ mod adapters;
 mod assemble;
 mod average;
 mod cast;
+mod choice;
 mod encoded;
 mod expression;
 mod final_model;
 mod folder;
+mod generation;
+mod hook_files;
 mod model;
 mod model_card;
 mod names;
@@ -29,6 +32,9 @@ mod plan;
 mod python;
 mod rearrange;
 mod record;
+mod saved;
+mod schedule_free;
+mod sets;
 mod state;
 mod torch;
 mod trainer;
@@ -53,10 +59,11 @@ use tierkeep::{
 };
 
 use self::{
+    choice::Choice,
     folder::Folder,
     output::Output,
     pickle::Pickle,
-    plan::{Plan, TensorSelection, plan},
+    plan::{Plan, TensorSelection},
 };
 use crate::{
     cli, commands,
@@ -75,6 +82,8 @@ enum Format {
 
 /// The prefix for a folder, unless the arguments give another: the model.
 const MODEL: &str = "model";
+/// The buffers of PyTorch's batch norms.
+const STATISTICS: [&str; 3] = ["running_mean", "running_var", "num_batches_tracked"];
 
 #[derive(Serialize)]
 struct Data<'a> {
@@ -109,6 +118,9 @@ struct Export<'a> {
     models: Vec<record::Model>,
     /// The steps of a mean, of which `key` is the last.
     averaged: Vec<Rc<average::Step>>,
+    choice: Choice<'a>,
+    /// The path of the module whose weights `choice` has.
+    module: String,
 }
 
 enum Outcome {
@@ -168,8 +180,15 @@ pub(crate) fn run(context: &mut Context<'_>, args: &cli::Export) -> Result<i32, 
         let why = format!("{key} has a trainer's own files, and no tensors to export");
         return Err(Failure::own(USAGE, why, hint));
     }
-    let models = if args.raw { Vec::new() } else { record::models(&sources[0])? };
-    let export = Export { args, key, sources, models, averaged };
+    let mut models = if args.raw { Vec::new() } else { record::models(&sources[0])? };
+    models.iter_mut().try_for_each(|model| generation::inherit(model, card.as_ref()))?;
+    let prefix = args.prefix.as_deref().unwrap_or(MODEL).trim_end_matches('/');
+    let named = models.iter().find(|model| model.prefix() == prefix);
+    let module = named.map_or(prefix, |model| &model.path).to_owned();
+    let step = Rc::new(average::Step { key: key.clone(), sources: sources.clone() });
+    let choice = Choice::new(args, step, &module)?;
+    choice.check(format == Format::Folder)?;
+    let export = Export { args, key, sources, models, averaged, choice, module };
     let outcome = match format {
         _ if args.state => state::write(&export, format, card)?,
         Format::Folder => export.folder(card)?,
@@ -186,10 +205,10 @@ pub(crate) fn run(context: &mut Context<'_>, args: &cli::Export) -> Result<i32, 
 
 impl Export<'_> {
     fn wanted(&self) -> TensorSelection<'_> {
-        let cli::Export { include, prefix, rank, keep_names, rename, .. } = self.args;
+        let cli::Export { include, prefix, rank, keep_names, rename, weights, .. } = self.args;
         TensorSelection {
             include,
-            prefix: prefix.as_deref(),
+            prefix: prefix.as_deref().or(weights.as_ref().map(|_| MODEL)),
             rank: *rank,
             keep_names: *keep_names,
             rename,
@@ -198,7 +217,7 @@ impl Export<'_> {
 
     /// Plans at least one tensor, and no weight in which ranks differ. `is_model`: all tensors are a model's.
     fn plan(&self, wanted: &TensorSelection<'_>, is_model: bool) -> Result<Plan, Failure> {
-        let mut plan = plan(&self.sources, wanted)?;
+        let mut plan = self.choice.plan(wanted)?;
         if plan.outputs.is_empty() {
             let below = wanted.prefix.map(|prefix| format!(" below {prefix}")).unwrap_or_default();
             return Err(Failure::own(
@@ -211,7 +230,9 @@ impl Export<'_> {
                 ),
             ));
         }
-        average::add_terms(&mut plan, &self.averaged, wanted)?;
+        average::add_terms(&mut plan, &self.averaged, |step| {
+            Choice::new(self.args, step.clone(), &self.module)?.plan(wanted)
+        })?;
         let differs =
             |o: &&Output| plan.differences.contains(&o.stored.1) && is_weight(o, is_model);
         let weights: Vec<&str> =
@@ -261,6 +282,12 @@ impl Export<'_> {
         if self.args.merge
             && let Some(task) = python::merge(self.args, model, &plan, card.as_ref())?
         {
+            if plan.is_schedule_free {
+                print_line(
+                    "warning: --merge uses the stored weights, and not the averages of the schedule-free \
+                     optimizer: export without --merge, and call PEFT's merge_and_unload()",
+                );
+            }
             return Ok(Outcome::ForPython(task));
         }
         model::write(self, model, &mut plan, card, &mut folder)?;
@@ -281,6 +308,13 @@ impl Export<'_> {
         if !plan.differences.is_empty() {
             let differ = gather::in_words(sources.len(), &plan.differences);
             print_line(&format!("note: {differ} (--rank N exports another rank's)"));
+        }
+        self.choice.report(plan);
+        if plan.is_schedule_free {
+            print_line(
+                "note: these are the averaged weights of the schedule-free optimizer, as after \
+                 optimizer.eval() (--raw exports the stored ones)",
+            );
         }
         if plan.is_renamed {
             print_line(
@@ -333,10 +367,9 @@ impl Export<'_> {
 /// So are the statistics of a batch norm, of which DistributedDataParallel uses those of rank 0.
 fn is_weight(output: &Output, is_model: bool) -> bool {
     let Output { path, dtype, shape, .. } = output;
-    let statistics = ["running_mean", "running_var", "num_batches_tracked"];
     let is_in_model = is_model || path.split('/').next() == Some(MODEL) || path.ends_with("weight");
     let has_floats = cast::is_float(*dtype) && shape.iter().any(|size| *size > 1);
-    (is_in_model || has_floats) && !statistics.iter().any(|name| path.ends_with(name))
+    (is_in_model || has_floats) && !STATISTICS.iter().any(|name| path.ends_with(name))
 }
 
 /// The first names, and how many others there are.

@@ -13,6 +13,7 @@ use super::{
     adapters::{self, RESTORE},
     cast,
     folder::{self, Folder},
+    generation::GENERATION,
     listed,
     model_card::{self, CONFIG, Card},
     output::Output,
@@ -32,7 +33,7 @@ pub(super) fn select<'a>(export: &'a Export<'_>) -> Result<(Option<&'a Model>, P
     let prefix = args.prefix.as_deref().unwrap_or(MODEL).trim_end_matches('/');
     let below =
         |prefix| export.plan(&TensorSelection { prefix: Some(prefix), ..export.wanted() }, true);
-    if args.keep_names || !args.rename.is_empty() {
+    if args.keep_names || !args.rename.is_empty() || export.choice.separate()?.is_some() {
         return Ok((None, below(prefix)?));
     }
     let named = models.iter().find(|model| model.prefix() == prefix);
@@ -94,6 +95,7 @@ pub(super) fn write(
         }
         (Some(model), Some(layout)) => check(model, layout, plan)?,
         (Some(_), None) => {}
+        (None, _) if export.choice.separate()?.is_some() => {}
         (None, _) => {
             adapters::check(&plan.outputs.iter().collect::<Vec<_>>(), &plan.partial_models)?
         }
@@ -107,8 +109,9 @@ pub(super) fn write(
             folder::once(&plan.outputs.iter().collect::<Vec<_>>()).into_iter().cloned().collect()
         }
     };
-    model_card::write(folder, model.map(|model| &model.files), card, dtype)?;
-    let stem = layout.map_or(MODEL, |layout| &layout.weights);
+    let separate = export.choice.separate()?.filter(|files| !files.is_empty());
+    model_card::write(folder, model.map(|model| &model.files).or(separate.as_ref()), card, dtype)?;
+    let stem = layout.map_or_else(|| export.choice.stem(), |layout| &layout.weights);
     folder.add_weights(&export.sources, stem, &plan.outputs, args.max_shard_size.as_u64())
 }
 
@@ -259,8 +262,7 @@ fn write_adapters(
     let main =
         model.active.first().filter(|_| !export.args.state).map_or("default", String::as_str);
     // With a config.json, transformers would look for the base model in the same folder.
-    card.iter_mut()
-        .for_each(|card| card.retain(|name, _| name != CONFIG && name != "generation_config.json"));
+    card.iter_mut().for_each(|card| card.retain(|name, _| name != CONFIG && name != GENERATION));
     let none = BTreeMap::new();
     model_card::write(folder, Some(model.adapters.get(main).unwrap_or(&none)), card, None)?;
     let saved = std::mem::take(&mut plan.outputs);

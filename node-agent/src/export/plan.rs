@@ -37,8 +37,15 @@ pub(super) struct TensorSelection<'a> {
     pub(super) rename: &'a [(String, String)],
 }
 
+impl<'a> TensorSelection<'a> {
+    /// All tensors below a path.
+    pub(super) fn below(path: &'a str, rank: Option<u32>) -> Self {
+        Self { include: &[], prefix: Some(path), rank, keep_names: true, rename: &[] }
+    }
+}
+
 /// What the export will write.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Plan {
     /// In the order of their names.
     pub(super) outputs: Vec<Output>,
@@ -46,6 +53,8 @@ pub(super) struct Plan {
     pub(super) differences: BTreeSet<String>,
     /// Whether some names have lost what module wrappers had added.
     pub(super) is_renamed: bool,
+    /// Whether some tensors are the averages of a schedule-free optimizer.
+    pub(super) is_schedule_free: bool,
     /// Paths of the models that were saved without their frozen parameters.
     pub(super) partial_models: Vec<String>,
 }
@@ -125,7 +134,8 @@ pub(super) fn plan(sources: &[ShardReader], wanted: &TensorSelection<'_>) -> Res
         differences.extend(all_differing(sources, |path| paths.contains(path)));
     }
     let partial_models = partial_models(&gathered);
-    Ok(Plan { outputs: outputs.into_values().collect(), differences, is_renamed, partial_models })
+    let outputs = outputs.into_values().collect();
+    Ok(Plan { outputs, differences, is_renamed, is_schedule_free: false, partial_models })
 }
 
 /// The tensors that the shards store, by name. A part is the index of its source, and its entry there.
@@ -170,7 +180,7 @@ impl<'a> TensorIndex<'a> {
     }
 }
 
-fn damaged(why: String) -> Failure {
+pub(super) fn damaged(why: String) -> Failure {
     Failure::own(crate::exit::DAMAGE, why, "check every copy with `tierkeep verify`")
 }
 

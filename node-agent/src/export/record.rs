@@ -9,7 +9,10 @@ use tierkeep::{
 };
 
 use super::expression::Expression;
-use crate::exit::{FAILED, Failure};
+use crate::{
+    exit::{FAILED, Failure},
+    python_json,
+};
 
 /// Text files by name.
 pub(super) type Files = BTreeMap<String, String>;
@@ -24,6 +27,9 @@ pub(super) struct Model {
     /// Why the model could not be described.
     pub(super) error: Option<String>,
     pub(super) files: Files,
+    /// The configs of the folder from which `init_from` has filled the model.
+    #[serde(skip)]
+    pub(super) source_files: Files,
     pub(super) adapters: BTreeMap<String, Files>,
     pub(super) active: Vec<String>,
     /// Trained tensors that no adapter has.
@@ -80,21 +86,34 @@ impl Model {
 /// The models that this rank has described. Earlier releases describe none.
 pub(super) fn models(shard: &ShardReader) -> Result<Vec<Model>, Failure> {
     let mut tree = packed::stored_tree(shard)?;
-    if !matches!(text(&tree), None | Some(Value::Str(_))) {
+    let is_packed = |name| !matches!(field(&tree, name), None | Some(Value::Str(_)));
+    if is_packed("models") || is_packed("text") {
         tree = packed::unpacked_tree(shard)?;
     }
-    let Some(Value::Str(text)) = text(&tree) else { return Ok(Vec::new()) };
-    serde_json::from_str(text).map_err(|error| invalid(&error.to_string()))
+    let Some(Value::Str(text)) = field(&tree, "models") else { return Ok(Vec::new()) };
+    let mut models: Vec<Model> = serde_json::from_str(text).map_err(|e| invalid(&e.to_string()))?;
+    let script = script(&tree);
+    for model in &mut models {
+        let files = &script["source_files"][format!("{}/{}", model.path, model.inner)];
+        model.source_files = Files::deserialize(files).unwrap_or_default();
+    }
+    Ok(models)
 }
 
-fn text(tree: &Value) -> Option<&Value> {
+/// What an unpacked tree records about its script. Null if it has no record.
+pub(super) fn script(tree: &Value) -> serde_json::Value {
+    let Some(Value::Str(text)) = field(tree, "text") else { return serde_json::Value::Null };
+    python_json::parse(text).unwrap_or_default()
+}
+
+fn field<'a>(tree: &'a Value, wanted: &str) -> Option<&'a Value> {
     let last = match tree {
         Value::NamedTuple { fields, .. } | Value::Dataclass { fields, .. } => &fields.last()?.1,
         Value::List(items) | Value::Tuple(items) => items.last()?,
         _ => &entries(tree).last()?.1,
     };
     let Value::NamedTuple { fields, .. } = last else { return None };
-    fields.iter().find(|(name, _)| is_record(last) && name == "models").map(|(_, text)| text)
+    fields.iter().find(|(name, _)| is_record(last) && name == wanted).map(|(_, text)| text)
 }
 
 /// Whether this is the record of a tree, which is no part of the state.

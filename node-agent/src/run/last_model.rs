@@ -66,7 +66,9 @@ impl LastModel {
 
     fn export_from(&self, config: &Config, run: &Path, to: &Path) -> Result<()> {
         let step = format!("--step={}", self.step);
-        let mut words = Vec::from(["tierkeep", "export", &step, "--to"].map(OsString::from));
+        // These are the weights that the Trainer's `save_model` would write.
+        let words = ["tierkeep", "export", &step, "--weights=model", "--to"];
+        let mut words = Vec::from(words.map(OsString::from));
         words.extend([to.join("").into(), run.into()]);
         let Ok(Cli { command: Command::Export(args), .. }) = Cli::try_parse_from(words) else {
             return Err(failure(format!("{} is not a valid path for an export", to.display())));

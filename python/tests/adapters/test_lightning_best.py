@@ -179,7 +179,7 @@ def test_export_names_the_averaged_weights(run, tmp_path, is_stochastic):
     export = [COMMAND, "export", run, "--to"]
     advice = subprocess.run([*export, f"{tmp_path}/model/"], capture_output=True, text=True).stderr
     subprocess.run(
-        [*export, file, *re.search(r"--prefix lightning\S+", advice)[0].split()], check=True
+        [*export, file, *re.search(r"--weights lightning[^\s,]+", advice)[0].split()], check=True
     )
     assert load_file(file)["count"] == model.count != 12
 

@@ -64,6 +64,52 @@ opened = diffusers.AutoencoderKL.from_pretrained(exported(run, "--prefix=vae"))
 assert_equal(opened.state_dict(), model.state_dict())
 """
 
+EMA = """
+import copy, pathlib, accelerate, diffusers, tierkeep.accelerate
+from diffusers.training_utils import EMAModel
+from exports import *
+
+kind = diffusers.UNet2DModel
+blocks = {"down_block_types": ["DownBlock2D"], "up_block_types": ["UpBlock2D"]}
+unet = kind(8, block_out_channels=[8], norm_num_groups=2, layers_per_block=1, **blocks)
+ema = EMAModel(unet.parameters(), model_cls=kind, model_config=unet.config)
+accelerator = accelerate.Accelerator(cpu=True)
+unet, optimizer = accelerator.prepare(unet, torch.optim.AdamW(unet.parameters(), 0.01))
+accelerator.register_for_checkpointing(ema)
+
+def hook(models, weights, folder):
+    ema.save_pretrained(f"{folder}/unet_ema")
+    models[0].save_pretrained(f"{folder}/unet")
+
+accelerator.register_save_state_pre_hook(hook)
+for _ in range(4):
+    unet(torch.randn(2, 3, 8, 8), 1).sample.square().mean().backward()
+    optimizer.step()
+    ema.step(unet.parameters())
+with tierkeep.accelerate.Keeper(accelerator, run := pathlib.Path("ema")) as keeper:
+    keeper.save(4)
+save(plain := pathlib.Path("plain"), {"unet": unet, "ema": ema})
+asked = export(run, "out/").stderr
+assert "--weights unet_ema" in asked and "--weights unet " not in asked, asked
+
+def images(pipeline):
+    seed = torch.Generator().manual_seed(0)
+    return pipeline(generator=seed, num_inference_steps=2, output_type="np").images
+
+ema.copy_to((final := copy.deepcopy(unet)).parameters())
+assert not torch.equal(final.conv_in.weight, unet.conv_in.weight)
+published = diffusers.DDPMPipeline(final.eval(), diffusers.DDPMScheduler())
+for name, source, *flags in [
+    ("unet_ema", run), ("custom_checkpoint", run), ("ema", plain, "--prefix=unet")
+]:
+    published.save_config(folder := f"pipeline-{name}")
+    published.scheduler.save_pretrained(f"{folder}/scheduler")
+    exported(source, f"--weights={name}", *flags, name=f"{folder}/unet")
+    opened = diffusers.DiffusionPipeline.from_pretrained(folder)
+    assert_equal(opened.unet.state_dict(), final.state_dict())
+    assert_equal(images(opened), images(published))
+"""
+
 QLORA = """
 import pathlib, peft, tierkeep.torch
 from exports import *
@@ -88,6 +134,10 @@ def run_script(folder, text, launcher=(), paths=()):
 def test_two_rank_fsdp2_and_trainer_checkpoints_can_be_exported(ram, tmp_path):
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     run_script(tmp_path, RANKS, [*torchrun, "--nproc-per-node=2"])
+
+
+def test_a_diffusers_pipeline_loads_the_exported_ema(ram, tmp_path):
+    run_script(tmp_path, EMA, paths=[f"{sys.prefix}/zoo"])
 
 
 def test_diffusers_and_qlora_checkpoints_can_be_exported(ram, tmp_path):

@@ -59,6 +59,7 @@ class Publisher:
         self._process: subprocess.Popen[str] | None = None
         self._thread: threading.Thread | None = None
         self._closed = False
+        self._notes: set[str] = set()
 
     def look_at(self, state: Any) -> None:
         """Remembers the configuration of the model in `state`."""
@@ -140,6 +141,7 @@ class Publisher:
         """Sends a model. Returns the command's exit code, and why it failed."""
         with tempfile.TemporaryDirectory(prefix="tierkeep-config-") as folder:
             arguments = [f"--step={step}", f"--to={self._repository}", *self._options]
+            arguments.append("--weights=model")  # Nobody is there to choose another set.
             if self._config is not None:
                 self._config.save_pretrained(folder)
                 arguments.append(f"--config={folder}")
@@ -170,5 +172,11 @@ class Publisher:
         _, stderr = process.communicate(json.dumps(arguments))
         with self._changed:
             self._process = None
+        for line in stderr.splitlines():
+            kind, _, text = line.partition(": ")
+            is_of_weights = "--weights" in text or (kind == "warning" and "schedule-free" in text)
+            if is_of_weights and not process.returncode and text not in self._notes:
+                self._notes.add(text)
+                logger.warning("`tierkeep export` to %s: %s", self._repository, text)
         lines = [line for line in stderr.splitlines() if line.startswith(("error:", "hint:"))]
         return process.returncode, "; ".join(lines)
