@@ -94,3 +94,14 @@ pub(crate) fn choose(
     }
     Ok((key, savers))
 }
+
+/// The ranks whose shards belong to the checkpoint, as far as they are known.
+pub(crate) fn savers(info: &StepInfo) -> Vec<u32> {
+    let mut ranks: Vec<u32> = info.shards.iter().map(|s| s.rank.0).collect();
+    if let Availability::Complete(savers) | Availability::Unfinished(savers) = &info.reach {
+        ranks.extend(savers);
+    }
+    ranks.sort_unstable();
+    ranks.dedup();
+    ranks
+}

@@ -32,7 +32,7 @@ use tierkeep::{
 
 use crate::{
     cli::{AgentCommand, Cli, Command},
-    context::{Context, choose},
+    context::{Context, choose, savers},
     device_plugin, doctor,
     exit::{Failure, NOT_FOUND, runs_below},
     export,
@@ -150,17 +150,6 @@ pub(crate) fn state_text(reader: &Reader, info: &StepInfo) -> String {
         }
         _ => state_word(reader, info).into(),
     }
-}
-
-/// The ranks whose shards belong to the checkpoint, as far as they are known.
-pub(crate) fn savers(info: &StepInfo) -> Vec<u32> {
-    let mut ranks: Vec<u32> = info.shards.iter().map(|s| s.rank.0).collect();
-    if let Availability::Complete(savers) | Availability::Unfinished(savers) = &info.reach {
-        ranks.extend(savers);
-    }
-    ranks.sort_unstable();
-    ranks.dedup();
-    ranks
 }
 
 fn branch_in_words(Parent { run, step }: &Parent) -> String {

@@ -14,17 +14,16 @@ use tierkeep::util::text::shell_word;
 
 use super::{
     MODEL,
-    assemble::{Window, read_all},
-    average::{self, Step},
     hook_files::{self, Written},
-    listed,
-    output::Output,
+    listed, mean,
+    output::{Output, Step},
     plan::{Plan, TensorSelection, plan},
     record::{Files, at},
     saved::{Leaf, Saved},
     schedule_free::{self, Averages},
     sets::{self, Set},
     trainer,
+    windows::{Window, read_all},
 };
 use crate::{
     cli,
@@ -139,13 +138,14 @@ impl<'a> Choice<'a> {
 
     fn unknown(&self, name: &str) -> Failure {
         let Self { step, model, .. } = self;
-        let hint = match self.sets.is_empty() {
-            true => format!(
+        let hint = if self.sets.is_empty() {
+            format!(
                 "it has no other weights that fit {model}; --prefix names another model, and `tierkeep \
                  inspect {}` lists all tensors",
                 shell_word(&self.args.dest)
-            ),
-            false => format!("choose {}", self.flags(self.sets.iter())),
+            )
+        } else {
+            format!("choose {}", self.flags(self.sets.iter()))
         };
         Failure::own(NOT_FOUND, format!("{} has no weights named {name:?}", step.key), hint)
     }
@@ -289,7 +289,8 @@ impl<'a> Choice<'a> {
         let optimizers: BTreeSet<_> =
             all.outputs.iter().filter_map(lerp_of).map(|it| it.optimizer.as_str()).collect();
         let include = &["*/z", "*/x"].map(String::from);
-        let (mut ends, mut differences) = (HashMap::new(), BTreeSet::new());
+        let mut ends = HashMap::new();
+        let mut differences = BTreeSet::new();
         for optimizer in optimizers {
             let wanted =
                 TensorSelection { include, ..TensorSelection::below(optimizer, self.args.rank) };
@@ -303,7 +304,7 @@ impl<'a> Choice<'a> {
             let end = end.ok_or_else(|| self.lacks(&lerp.end))?;
             all.differences
                 .extend(differences.contains(&lerp.end).then(|| output.stored.1.clone()));
-            average::lerp(output, &self.step, end, lerp.weight)?;
+            mean::lerp(output, &self.step, end, lerp.weight)?;
             all.is_schedule_free = true;
         }
         Ok(all)

@@ -15,10 +15,10 @@ use tierkeep::{
 };
 
 use super::{
-    assemble::{Window, read_all},
     output::{Output, Piece},
     plan::{TensorSelection, plan},
     record::Files,
+    windows::{Window, read_all},
 };
 use crate::{
     exit::{Failure, print_line},

@@ -22,6 +22,7 @@ mod final_model;
 mod folder;
 mod generation;
 mod hook_files;
+mod mean;
 mod model;
 mod model_card;
 mod names;
@@ -39,6 +40,7 @@ mod state;
 mod torch;
 mod trainer;
 mod weights;
+mod windows;
 
 use std::{collections::BTreeSet, fs::File, io, os::unix::ffi::OsStrExt as _, path::Path, rc::Rc};
 
@@ -61,13 +63,13 @@ use tierkeep::{
 use self::{
     choice::Choice,
     folder::Folder,
-    output::Output,
+    output::{Output, Step},
     pickle::Pickle,
     plan::{Plan, TensorSelection},
 };
 use crate::{
-    cli, commands,
-    context::{Context, choose},
+    cli,
+    context::{self, Context, choose},
     exit::{FAILED, Failure, NOT_FOUND, OK, USAGE, print_line},
     text,
 };
@@ -117,7 +119,7 @@ struct Export<'a> {
     sources: Vec<ShardReader>,
     models: Vec<record::Model>,
     /// The steps of a mean, of which `key` is the last.
-    averaged: Vec<Rc<average::Step>>,
+    averaged: Vec<Rc<Step>>,
     choice: Choice<'a>,
     /// The path of the module whose weights `choice` has.
     module: String,
@@ -158,8 +160,8 @@ pub(crate) fn run(context: &mut Context<'_>, args: &cli::Export) -> Result<i32, 
     let which = cli::CheckpointArgs { step, attempt: args.which.attempt };
     let (key, savers) = choose(&mut reader, &which, Purpose::Read)?;
     let open = |info: StepInfo| -> Result<_, Failure> {
-        let sources = sources(context, args, &reader, &info.key, &commands::savers(&info))?;
-        Ok(Rc::new(average::Step { key: info.key, sources }))
+        let sources = sources(context, args, &reader, &info.key, &context::savers(&info))?;
+        Ok(Rc::new(Step { key: info.key, sources }))
     };
     let averaged = average::choose(&reader, args, &key)?.into_iter().map(open);
     let averaged = averaged.collect::<Result<_, _>>()?;
@@ -185,7 +187,7 @@ pub(crate) fn run(context: &mut Context<'_>, args: &cli::Export) -> Result<i32, 
     let prefix = args.prefix.as_deref().unwrap_or(MODEL).trim_end_matches('/');
     let named = models.iter().find(|model| model.prefix() == prefix);
     let module = named.map_or(prefix, |model| &model.path).to_owned();
-    let step = Rc::new(average::Step { key: key.clone(), sources: sources.clone() });
+    let step = Rc::new(Step { key: key.clone(), sources: sources.clone() });
     let choice = Choice::new(args, step, &module)?;
     choice.check(format == Format::Folder)?;
     let export = Export { args, key, sources, models, averaged, choice, module };

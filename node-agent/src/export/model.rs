@@ -317,9 +317,9 @@ fn write_adapters(
                 "warning: {why}, so you must build the job's base model yourself to load the adapter"
             ));
         }
-        print_line(
-            "note: this is an adapter for PeftModel.from_pretrained; --merge exports a complete model",
-        );
+        let merge =
+            if export.averaged.is_empty() { "; --merge exports a complete model" } else { "" };
+        print_line(&format!("note: this is an adapter for PeftModel.from_pretrained{merge}"));
     }
     Ok(())
 }

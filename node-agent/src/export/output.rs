@@ -3,11 +3,13 @@
 use std::rc::Rc;
 
 use tierkeep::{
+    format::paths::CheckpointKey,
     ids::Rank,
+    restore::shard::ShardReader,
     state::{dtype::Dtype, region::Runs},
 };
 
-use super::{average::Term, expression::Expression};
+use super::expression::Expression;
 use crate::exit::Failure;
 
 /// One tensor of the file.
@@ -48,6 +50,22 @@ pub(super) struct Piece {
 pub(super) struct Rearranged {
     pub(super) expression: Expression,
     pub(super) inputs: Rc<[Output]>,
+}
+
+/// One of the checkpoints of a mean.
+#[derive(Debug)]
+pub(super) struct Step {
+    pub(super) key: CheckpointKey,
+    pub(super) sources: Vec<ShardReader>,
+}
+
+/// A tensor as one step has it.
+#[derive(Clone, Debug)]
+pub(super) struct Term {
+    pub(super) step: Rc<Step>,
+    pub(super) output: Output,
+    /// The term is `output.lerp(end, weight)`.
+    pub(super) towards: Option<(Output, f64)>,
 }
 
 /// Takes bytes, and their position.

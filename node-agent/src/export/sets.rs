@@ -31,9 +31,12 @@ pub(super) fn of(leaves: &[Leaf], model: &str, trained: &HashSet<&str>) -> Vec<S
     let untied: Vec<&Leaf> = own.iter().copied().filter(|leaf| met.insert(&leaf.stored)).collect();
     let is_trained = |leaf: &Leaf| trained.contains(leaf.stored.as_str());
     let has_optimizer = untied.iter().any(|leaf| is_trained(leaf));
-    let is_needed = |leaf: &&Leaf| match has_optimizer {
-        true => is_trained(leaf),
-        false => !STATISTICS.iter().any(|name| leaf.key.ends_with(name)),
+    let is_needed = |leaf: &&Leaf| {
+        if has_optimizer {
+            is_trained(leaf)
+        } else {
+            !STATISTICS.iter().any(|name| leaf.key.ends_with(name))
+        }
     };
     let needed: Vec<&Leaf> = untied.iter().copied().filter(is_needed).collect();
     let Some(first) = needed.first() else { return Vec::new() };
