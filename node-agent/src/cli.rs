@@ -506,7 +506,8 @@ pub(crate) struct Export {
     pub(crate) which: CheckpointArgs,
     /// Export the mean of these steps, as in 800,900,1000. They must be of one history.
     ///
-    /// The sums are taken in f32. Integers, such as counters, are those of the newest step
+    /// The sums are taken in f32. Integers, such as counters, are those of the newest step. You cannot use
+    /// this flag or --average-last with --merge or --state
     #[arg(long, value_name = "STEPS", value_delimiter = ',')]
     #[arg(conflicts_with_all = ["step", "state", "merge"])]
     pub(crate) average: Vec<u64>,

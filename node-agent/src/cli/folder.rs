@@ -88,7 +88,7 @@ pub(crate) struct Run {
     #[arg(long, value_name = "STEP", value_parser = rollback)]
     pub(crate) rollback_to: Option<String>,
     /// Begin a new run as a branch of this other run, with its complete state. Once the new run has a
-    /// checkpoint, the flag has no effect. You cannot use this flag with --folder
+    /// checkpoint, it resumes from its own. You cannot use this flag with --folder
     #[arg(long, value_name = "PARENT", conflicts_with = "folder", value_parser = super::path())]
     pub(crate) resume_from: Option<PathBuf>,
     /// The step of --resume-from at which the branch begins [default: the newest]

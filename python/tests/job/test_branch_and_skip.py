@@ -69,12 +69,18 @@ class Module(Net, lightning.LightningModule):
     def configure_optimizers(self):
         return sgd(self.parameters())
 
+    def on_train_batch_end(self, *_):
+        self.log("late", float(self.global_step))
+
 net, callbacks = Module(), []
+if given["trainer"]:
+    callbacks.append(lightning.pytorch.callbacks.ModelCheckpoint(f"{RUN}-out", **given["trainer"]))
 if RUN and not link:
     callbacks.append(tierkeep.lightning.CheckpointCallback(RUN, rollback_to=BACK, **OPTIONS))
 lightning.Trainer(
     max_steps=TOTAL, callbacks=callbacks, accelerator="cpu", devices=RANKS, logger=False,
-    enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
+    enable_checkpointing=bool(given["trainer"]), enable_progress_bar=False,
+    enable_model_summary=False,
 ).fit(net, torch.utils.data.DataLoader(rows, 2, shuffle=True))
 """,
     "Accelerate": """
@@ -86,7 +92,8 @@ keeper = RUN and tierkeep.accelerate.Keeper(accelerator, RUN, **OPTIONS)
 found = keeper and keeper.restore(rollback_to=BACK)
 step = found.step if found else 0
 while step < TOTAL:
-    for batch in loader:
+    is_resumed = found and step == found.step and given["skips_first"]
+    for batch in accelerator.skip_first_batches(loader, step % 20) if is_resumed else loader:
         accelerator.backward(loss_of(net.weight, step := step + 1, batch["x"]))
         optimizer.step()
         optimizer.zero_grad()
@@ -99,16 +106,19 @@ while step < TOTAL:
     "Trainer": """
 import transformers, tierkeep.transformers
 class Model(Net):
-    def forward(self, x):
-        return {"loss": loss_of(self.weight, trainer.state.global_step + 1, x)}
+    def forward(self, x, return_loss=True):
+        step = trainer.state.global_step
+        # The first evaluation is the best.
+        return {"loss": loss_of(self.weight, step + 1, x) if self.training else x.mean() + step}
 
-args = transformers.TrainingArguments(
-    f"{RUN}-out", max_steps=TOTAL, lr_scheduler_type="constant", per_device_train_batch_size=2,
-    max_grad_norm=0, use_cpu=True, report_to="none", disable_tqdm=True,
-    ddp_backend="gloo" if RANKS > 1 else None,
-)
+args = transformers.TrainingArguments(**dict(
+    output_dir=f"{RUN}-out", max_steps=TOTAL, lr_scheduler_type="constant",
+    per_device_train_batch_size=2, max_grad_norm=0, use_cpu=True, report_to="none",
+    disable_tqdm=True, ddp_backend="gloo" if RANKS > 1 else None,
+) | given["trainer"])
 net, path = Model(), None
-trainer = transformers.Trainer(net, args, train_dataset=rows, optimizers=(sgd([net.weight]), None))
+data = {"train_dataset": rows, "eval_dataset": rows[:1]}
+trainer = transformers.Trainer(net, args, optimizers=(sgd([net.weight]), None), **data)
 if RUN and not link:
     keeper = tierkeep.transformers.CheckpointCallback(RUN, **OPTIONS)
     path = keeper.newest(trainer, rollback_to=BACK)
@@ -130,6 +140,7 @@ class Start(NamedTuple):
 def start(way, how, folder, run, total, *, kill=0, back=None, lr=RATE, **options):
     """`how` is a number of ranks, or "run" for `tierkeep run`."""
     given = {"folder": str(folder), "run": run and str(folder / run), "total": total}
+    given |= {name: options.pop(name, {}) for name in ("trainer", "skips_first")}
     given |= {"kill": kill, "lr": lr, "back": None, "options": {}}
     variables = {"TIERKEEP_EVERY": "4", "TIERKEEP_KEEP_EVERY": "4"}
 
@@ -241,12 +252,47 @@ def test_skip_leaves_out_its_batches_once_through_two_kills(ram, tmp_path, way, 
     finished(*job, "run", at + 6)
     trained = {}
     for kill in (at + 1, at + 7, at + 19, 0):  # The first one comes before any save.
-        result = start(*job, "run", total, kill=kill, back=f"{at}:skip={skip}")
+        back = f"{at}:skip={skip}"
+        result = start(*job, "run", total, kill=kill, back=back, skips_first=kill != at + 19)
         assert (result.code == 0) == (kill == 0), result.log
         assert result.batches == {step: plain[step - 1] for step in result.batches}, result.log
         trained |= result.batches
     assert [*trained] == [*range(at + 1, total + 1)]
     assert how == 2 or result.weight == weight_after(plain, [RATE] * total)
+
+
+EVALUATING = {
+    "Trainer": {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "save_total_limit": 1}
+    | {"load_best_model_at_end": True},
+    "Lightning": {"monitor": "late", "every_n_train_steps": 4, "filename": "checkpoint-{step}"}
+    | {"auto_insert_metric_name": False},
+}
+
+
+@cases(("Trainer", 1, "slow"), ("Lightning", 1, "slow"))
+def test_branch_has_a_best_model_of_its_own(ram, tmp_path, way, how):
+    job, trainer = (way, how, tmp_path), EVALUATING[way]
+    finished(*job, "parent", 12, trainer=trainer)
+    branch = {"resume_from": str(tmp_path / "parent"), "resume_step": 8}
+    if way == "Trainer":
+        shared = trainer | {"output_dir": "parent-out"}
+        assert "an output_dir of its own" in start(*job, "new", 20, trainer=shared, **branch).log
+    shutil.rmtree(tmp_path / "parent-out")
+    finished(*job, "branch", 20, trainer=trainer, **branch)
+    assert [*tmp_path.glob("branch-out/checkpoint-12*")]
+    assert not (tmp_path / "parent-out").exists()
+
+
+@pytest.mark.slow
+def test_trainer_takes_a_new_data_seed_at_a_rollback_and_keeps_it(ram, tmp_path):
+    job = "Trainer", 1, tmp_path
+    plain = finished(*job, None, 24, trainer={"data_seed": 7}).batches
+    finished(*job, "run", 12, trainer={"data_seed": 1})
+    for kill in (15, 0):
+        batches = start(*job, "run", 24, kill=kill, back=8, trainer={"data_seed": 7}).batches
+        assert batches == {
+            step: plain[step] for step in range(13 - 4 * bool(kill), 1 + (kill or 24))
+        }
 
 
 @cases(("Trainer", 1, "slow"), ("Lightning", 1, "long"), ("Accelerate", 1, "long"))
@@ -294,12 +340,16 @@ def test_skip_that_cannot_be_carried_out_is_refused(run):
         counted(run.with_name("once"), 9, back="0:skip=5", data=iter(range(4)))
 
 
-def test_branch_skips_at_its_beginning(run):
+def test_branch_goes_back_to_its_beginning_while_its_parent_has_that(run, caplog):
     counted(run, 6)
-    branch = run.with_name("branch")
-    for total, rest in ((4, [5, 6]), (5, [5, 6, 7])):
-        seen = counted(branch, total, back="0:skip=3", resume_from=run, resume_step=2)
-        assert seen == [0, 1, *rest]
+    branch = functools.partial(counted, run.with_name("branch"), resume_from=run, resume_step=2)
+    assert branch(4, back="2:skip=1") == [0, 1, 3, 4]
+    assert not caplog.records
+    assert branch(4, back="2:Skip=3") == [0, 1, 5, 6]
+    tierkeep.remove(run)
+    with pytest.raises(tierkeep.CheckpointNotFoundError, match="resume_from"):
+        branch(5, back="2:skip=4")
+    assert branch(5, back="2:Skip=3") == [0, 1, 5, 6, 7]
 
 
 def test_branch_onto_another_history_is_refused(run):

@@ -44,8 +44,7 @@ class Experiment:
         of_model = dict(self._of_model)
         if how.expects_other_model:
             del of_model[inputs.MODEL]
-        is_branch = restorer.branch is not None and restorer.branch.found is not None
-        # A branch is a new experiment.
+        is_branch = restorer.parent is not None  # That is a new experiment.
         self._changed = [] if is_branch else inputs.check(job, record, of_model | self._of_data)
         if self.is_first and restorer.newest_step:
             self._changed += arguments.agreed_changes(job, saved, self.arguments)

@@ -63,6 +63,8 @@ class Facts(NamedTuple):
     goes_back: bool
     #: The steps whose data that request leaves out.
     skipped_steps: int
+    #: The run from which the last `find` has branched, until the first save.
+    parent: str | None
     has_saved: bool
     #: Whether this process has received a stop signal. Other ranks may not know yet.
     has_signal: bool
@@ -114,7 +116,7 @@ class Job(Finder):
         """Reading them changes nothing, and waits for no other rank."""
         session, restorer = self._session, self._restorer
         given = session.name, restorer.init_from, session.allow_pickle
-        back = restorer.goes_back, restorer.skipped_steps
+        back = restorer.goes_back, restorer.skipped_steps, restorer.parent
         return Facts(*given, *back, restorer.script.has_saved, _stop.is_requested())
 
     # -- the beginning -----------------------------------------------------------------------

@@ -190,6 +190,11 @@ class Restorer:
         self.checks = Checks(self.facts)
 
     @property
+    def parent(self) -> str | None:
+        """The run from which the last `find` has branched, until the first save."""
+        return self.resume_from if self.branch and self.branch.found else None
+
+    @property
     def has_failed(self) -> bool:
         """Whether a restore has begun and not succeeded, so that this rank cannot save."""
         return self.failed_step is not None or self._lacks_source
@@ -471,6 +476,8 @@ class Restorer:
                 )
             how = "fresh"
         accept_older = None if accept_older is None else bool(accept_older)
+        if rollback_to is not None and self.branch is not None:
+            rollback_to = self._for_branch(self.branch, rollback_to, accept_older)
         if rollback_to is not None:
             self.failed_step = rollback_to.step
         with self._session.advisor.choosing, self._naming_branch(step):
@@ -491,6 +498,27 @@ class Restorer:
         self.skipped_steps = self._steps_to_skip(rollback_to) if self.goes_back else 0
         self.owes_first_step = self.is_parent(found) or self.skipped_steps > 0
         return found
+
+    def _for_branch(
+        self, branch: Branch, request: _rollback.Rollback, accept_older: bool | None
+    ) -> _rollback.Rollback | None:
+        """The run lacks the step from which it has branched, so it goes back there by starting
+        over. It must not abandon its steps for a parent that is gone.
+        """
+        if request.step not in (0, self._resume_step):
+            return request
+        if request.step:
+            request = request._replace(step=0, label=str(request))
+        try:
+            branch.find(read_only=True)
+        except CheckpointNotFoundError:
+            self._session.begin("newest", None, None, accept_older, None)
+            if self.is_pending(request):
+                raise
+            return None
+        finally:
+            branch.found = None
+        return request
 
     @contextlib.contextmanager
     def _naming_branch(self, step: int | None) -> Iterator[None]:
@@ -514,7 +542,7 @@ class Restorer:
         self.branch = None  # It has the parent's values in memory.
 
     def _steps_to_skip(self, request: _rollback.Rollback | None) -> int:
-        """For a pending request. With step 0, a branch skips at its beginning."""
+        """For a pending request. A branch that starts over skips at its beginning."""
         if request is None or not request.skip:
             return 0
         if request.step not in (0, self.newest_step):

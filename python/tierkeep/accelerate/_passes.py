@@ -46,6 +46,10 @@ class FollowedPlace(Place):
         self._restored_epoch = 0
         #: The steps and the batches that the next pass leaves out.
         self.skipped = 0, 0
+        #: Whether the run has ever done that, so that its step no longer shows its place.
+        self._has_skipped = False
+        #: Whether the script has not moved on since the restore.
+        self._is_restored = False
         #: Set it before a restore. Checkpoints up to 0.3.0 lack it in the state of a loader.
         self.saved_ranks = shared.ranks
         _places[id(loader)] = self
@@ -58,7 +62,8 @@ class FollowedPlace(Place):
         current = self._newest or next(reversed(self._open), None)
         place = current.place() if current and not self._loader.end_of_dataloader else None
         own = self._followed.state_dict(place)
-        return super().state_dict() | {PER_RANK: _with_state(own, None)}
+        skip_mark = {"has_skipped": True} if self._has_skipped else {}
+        return super().state_dict() | skip_mark | {PER_RANK: _with_state(own, None)}
 
     def snapshot(self) -> State:
         """The place now, in a copy that later batches do not change."""
@@ -68,6 +73,7 @@ class FollowedPlace(Place):
     def load_state_dict(self, state: State) -> None:
         super().load_state_dict(state)
         self._open, self._newest, self.earlier = [], None, None
+        self._has_skipped, self._is_restored = state.get("has_skipped", False), True
         if own := state.get(PER_RANK) or self._of_earlier_release(state):
             self._followed.load(_with_state(own, state["place"]))
         self._loader.iteration = self._restored_epoch = state["epoch"]
@@ -102,7 +108,12 @@ class FollowedPlace(Place):
 
     def is_skipped_by(self, other: Any) -> bool:
         """Whether `other`, which is not prepared, is this loader after `skip_first_batches`."""
-        return self._followed.position is not None and other.dataset is self._loader.dataset
+        has_place = self.is_within_pass or self._overrules_script()
+        return has_place and other.dataset is self._loader.dataset
+
+    def _overrules_script(self) -> bool:
+        """Scripts compute the argument of `skip_first_batches` from the step."""
+        return self._is_restored and (self._has_skipped or self.skipped[0] > 0)
 
     def follow(self, source: Any) -> Iterator[Any]:
         """A pass over `source`, which is the loader or the result of `skip_first_batches`."""
@@ -117,7 +128,7 @@ class FollowedPlace(Place):
                 source.end_of_dataloader = self._loader.end_of_dataloader
                 yield batch
                 self._followed.forget()  # Not before, because a script may only look at one batch.
-                self.skipped = 0, 0
+                self.skipped, self._is_restored = (0, 0), False
             self._followed.forget()
         finally:
             self._open = [other for other in self._open if other is not current]
@@ -126,16 +137,18 @@ class FollowedPlace(Place):
 
     def _skip(self, current: Pass) -> None:
         """Stays within the epoch, because the script may save at its end."""
-
-        def read() -> object:
-            batch = next(current, MISSING)
-            return MISSING if self._loader.end_of_dataloader else batch
-
-        skip.drop(read, *self.skipped, "the epoch ends", logs=self._shared.rank == 0)
+        skip.drop(
+            lambda: next(current, MISSING),
+            *self.skipped,
+            "the epoch ends",
+            logs=self._shared.rank == 0,
+            was_last=lambda: self._loader.end_of_dataloader,
+        )
+        self._has_skipped = True
 
     def _begin(self, source: Any) -> Pass:
         followed, position, is_nested = self._followed, self._followed.position, bool(self._open)
-        if position is not None and source is not self._loader:
+        if position is not None and source is not self._loader and not self._overrules_script():
             skipped = _skipped_batches(source)
             if skipped not in (position.batches, followed.batches_done()):
                 today = followed.reader.new_epoch(position.epoch)

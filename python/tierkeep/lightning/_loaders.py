@@ -8,6 +8,7 @@ pass is empty, and the real one begins when the hooks and `set_epoch` have run.
 from __future__ import annotations
 
 import contextlib
+import functools
 import types
 import warnings
 from collections.abc import Callable, Iterator
@@ -179,12 +180,8 @@ class Loaders:
         batches = steps * self._loop.trainer.accumulate_grad_batches
         count, end = self._loop.epoch_loop.batch_progress.current, "Lightning's epoch ends"
         skip.check(steps, batches, min(self._loop.max_batches, 2**63) - count.completed, end)
-
-        def read() -> object:
-            batch = next(fetcher, MISSING)
-            return MISSING if fetcher.done else batch
-
-        skip.drop(read, steps, batches, end, logs=self._shared.rank == 0)
+        read, is_first = functools.partial(next, fetcher, MISSING), self._shared.rank == 0
+        skip.drop(read, steps, batches, end, logs=is_first, was_last=lambda: fetcher.done)
         count.ready = count.started = count.processed = count.completed = count.completed + batches
 
     def _enter_old_epoch(self, fetcher: Any) -> None:

@@ -126,7 +126,9 @@ class Start:
         trainer = self.trainer
         how = {"strict": trainer.lightning_module.strict_loading, **self._options.of_restore}
         numbers = Rng().state_dict()
-        with replaced(self.rest, edits=Edits(trainer)):
+        with replaced(
+            self.rest, edits=Edits(trainer), is_of_parent=lambda: bool(self.job.facts.parent)
+        ):
             self.restored = self.ckpt.restore(self.state, **how)
         if self.restored is not None:
             # `train_dataloader` may split the rows with the script's random numbers.

@@ -7,7 +7,7 @@ the dict as they know it.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any
 
 from tierkeep._job import overrides
@@ -111,6 +111,8 @@ class LightningState:
         self.draws = Draws()
         #: Set during a restore.
         self.edits: Edits | None = None
+        #: Whether the state that is being restored is that of another run.
+        self.is_of_parent: Callable[[], bool] = lambda: False
         #: `StopRules.record`, if a callback or the module has stopped the job.
         self.stop_record: str | None = None
         #: The newest step of which the script, and no `ModelCheckpoint`, has written a file.
@@ -193,6 +195,8 @@ class LightningState:
         for callback in trainer.early_stopping_callbacks:  # The script may have raised it.
             tree["callbacks"].get(callback.state_key, {})["patience"] = callback.patience
         for callback in writers_of(trainer):
+            if self.is_of_parent():  # A branch has its own files, and its own best model.
+                tree["callbacks"].pop(callback.state_key, None)
             state = tree["callbacks"].get(callback.state_key, {})
             # By default each start has a new folder, and Lightning would forget its files.
             state["dirpath"] = callback.dirpath

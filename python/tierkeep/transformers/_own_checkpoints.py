@@ -66,6 +66,10 @@ class OwnCheckpoints:
             )
         return next(filter(is_usable, continuing), None)
 
+    def has_any(self) -> bool:
+        """Whether the run has written one of the folders."""
+        return any(_owner(path) == self._run for path in self._after(0))
+
     def at(self, step: int, named: str | None) -> str | None:
         """A complete one of `step`: the `named` one, or the one that this run has written."""
         if named and _is_complete(named) and step_of(named) == step:

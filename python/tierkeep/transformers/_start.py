@@ -42,10 +42,11 @@ from tierkeep._state._trainer_log import rows_of
 from tierkeep._tierkeep import Found
 from tierkeep.accelerate import _common
 from tierkeep.accelerate._common import State
+from tierkeep.errors import InvalidError
 from tierkeep.transformers import _best, _files, _loop, _native, _own_weights
 from tierkeep.transformers._compat import LOAD_MODEL, LOOP, SAVE, expecting_lost, planning_resume
 from tierkeep.transformers._ending import Ending
-from tierkeep.transformers._own_checkpoints import omission_of
+from tierkeep.transformers._own_checkpoints import OwnCheckpoints, omission_of
 
 logger = logging.getLogger("tierkeep")
 
@@ -153,6 +154,8 @@ class Start:
             job.fill_part(found, only, ["trainer/state/*"])
         fields = only["trainer"]["state"]
         fields["log_history"] = rows_of(fields.get("log_history", []))
+        if (parent := job.facts.parent) is not None:
+            self._leave_parent(parent, fields)
         native.ours = self.step, fields["log_history"]
         starts_over = bool(flag(asked.rollback) or flag(self.options.get("fresh")))
         start = job.choose(found, native, request=request, starts_over=starts_over)
@@ -167,6 +170,18 @@ class Start:
         shards = _common.first_shard(job, found), found
         folder = self.subclass.resume_folder(shards, fields, how.expects_other_model)
         return self._look_for_best(self.patches.enter_context(folder))
+
+    def _leave_parent(self, parent: str, fields: State) -> None:
+        """A branch has its own files and its own best model, so that it can outlive its parent."""
+        folder = self.trainer.args.output_dir
+        is_shared = self.ckpt.rank == 0 and OwnCheckpoints(folder, parent).has_any()
+        if of_first_rank(self.ckpt, is_shared):
+            raise InvalidError(
+                f"{folder} has the Trainer's checkpoints of {parent}, which this branch would "
+                "overwrite and delete: give the branch an output_dir of its own"
+            )
+        best = fields.keys() & {"best_metric", "best_model_checkpoint", "best_global_step"}
+        fields.update(dict.fromkeys(best))
 
     def _resume_natively(self, path: str, step: int, is_requested: bool) -> None:
         if self.ckpt.rank == 0 and (omission := omission_of(path)):

@@ -99,7 +99,10 @@ class Training:
         skipped = [f"trainer/{FILES}"] if has_files else []
         # The sums of another run must not come with its weights.
         skipped += [*self._reference.skipped, *(_INTERNAL if found is None else ())]
+        order = self.held.rest["order"].state_dict()
         self.held.fill(found, start.how, skipped)
+        if start.job.facts.goes_back or start.job.facts.parent:  # The script may have a new seed.
+            self.held.rest["order"].load_state_dict(order)
         self._reference.after_restore()
         self._resumes = found is not None
         if found is not None:

@@ -39,7 +39,8 @@ impl FromStr for Rollback {
         let step = step.strip_suffix(".0").unwrap_or(step).parse().ok();
         let step = step.filter(|_| !text.starts_with('+') && !text.ends_with(':'));
         let step = step.ok_or("must be a step, or a step and a label, as in 500:again")?;
-        let skip = match label.split(':').find_map(|part| part.trim().strip_prefix("skip")) {
+        let lower = label.to_lowercase();
+        let skip = match lower.split(':').find_map(|part| part.trim().strip_prefix("skip")) {
             Some(rest) if rest.contains(|c: char| c.is_ascii_digit() || c == '=') => {
                 let steps = rest.strip_prefix('=').and_then(|steps| steps.parse().ok());
                 steps.ok_or("must name the steps to skip as in 500:skip=50")?

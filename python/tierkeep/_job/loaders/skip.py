@@ -22,10 +22,20 @@ def check(steps: int, batches: int, left: int | None, end: str) -> None:
         )
 
 
-def drop(read: Callable[[], object], steps: int, batches: int, end: str, *, logs: bool) -> None:
-    """`read` returns the next batch, or MISSING."""
+def drop(
+    read: Callable[[], object],
+    steps: int,
+    batches: int,
+    end: str,
+    *,
+    logs: bool,
+    was_last: Callable[[], bool] = lambda: False,
+) -> None:
+    """`read` returns the next batch, or MISSING. `was_last`: no batch follows that one."""
     for done in range(batches):
         if read() is MISSING:
             check(steps, batches, done, end)
+        if was_last():
+            check(steps, batches, done + 1, end)
     if logs:
         _status.report(f"skipped the data of {steps} steps, which is {batches} batches")
