@@ -93,9 +93,15 @@ pub fn convert(bytes: &[u8], from: Float, to: Float) -> Result<Vec<u8>, f64> {
 
 fn converted(numbers: impl Iterator<Item = f64> + Clone, to: Float) -> Result<Vec<u8>, f64> {
     match to {
-        Float::F16 => each(numbers, |it| f16::from_f32(it).to_le_bytes(), from_f16),
-        Float::BF16 => each(numbers, |it| bf16::from_f32(it).to_le_bytes(), from_bf16),
-        Float::F32 => each(numbers, f32::to_le_bytes, f32::from_le_bytes),
+        Float::F16 => each(
+            numbers,
+            |it| f16::from_f32(it).to_le_bytes(),
+            |it| f16::from_le_bytes(it).is_finite(),
+        ),
+        Float::BF16 => {
+            each(numbers, |it| bf16::from_f32(it).to_le_bytes(), |it| from_bf16(it).is_finite())
+        }
+        Float::F32 => each(numbers, f32::to_le_bytes, |it| f32::from_le_bytes(it).is_finite()),
         Float::F64 => Ok(numbers.flat_map(f64::to_le_bytes).collect()),
     }
 }
@@ -103,16 +109,17 @@ fn converted(numbers: impl Iterator<Item = f64> + Clone, to: Float) -> Result<Ve
 fn each<const N: usize>(
     numbers: impl Iterator<Item = f64> + Clone,
     encode: impl Fn(f32) -> [u8; N],
-    decode: impl Fn([u8; N]) -> f32,
+    is_finite: impl Fn([u8; N]) -> bool,
 ) -> Result<Vec<u8>, f64> {
     #[allow(clippy::cast_possible_truncation)] // Rounds to the nearest.
     let made: Vec<_> = numbers.clone().map(|number| encode(number as f32)).collect();
-    let overflows =
-        |(number, made): &(f64, &[u8; N])| number.is_finite() && !decode(**made).is_finite();
-    match numbers.zip(&made).find(overflows) {
-        Some((number, _)) => Err(number),
-        None => Ok(made.into_flattened()),
+    let overflows = |(number, made): &(f64, &[u8; N])| number.is_finite() && !is_finite(**made);
+    // A loop without an early exit is vectorized, and most blocks have only finite numbers.
+    let are_finite = made.iter().fold(true, |all, it| all & is_finite(*it));
+    if !are_finite && let Some((number, _)) = numbers.zip(&made).find(overflows) {
+        return Err(number);
     }
+    Ok(made.into_flattened())
 }
 
 #[cfg(test)]
