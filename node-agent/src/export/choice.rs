@@ -71,7 +71,11 @@ impl<'a> Choice<'a> {
                     "export without --merge, and call PEFT's merge_and_unload() on the result";
                 return Err(Failure::own(USAGE, why, hint));
             }
-            let found = choice.sets.iter().position(|set| set.name == name);
+            // A short name may be unique in only some steps, so a list's path counts too.
+            let is_list = |set: &Set| {
+                set.path == name && name.rsplit_once('/').is_some_and(|it| it.0 == set.name)
+            };
+            let found = choice.sets.iter().position(|set| set.name == name || is_list(set));
             choice.chosen = Some(found.ok_or_else(|| choice.unknown(name))?);
         }
         Ok(choice)

@@ -16,11 +16,17 @@ use crate::{
 pub(super) const GENERATION: &str = "generation_config.json";
 /// Transformers sets this in settings that it has derived from the model's config.
 const DERIVED: &str = "_from_model_config";
+/// Transformers refuses to save these beside `do_sample: false`.
+const OF_SAMPLING: [&str; 7] =
+    ["temperature", "top_p", "top_k", "min_p", "typical_p", "epsilon_cutoff", "eta_cutoff"];
 
 type Settings = Map<String, Value>;
 
 /// The base is the folder of `--config`, or else the one from which `init_from` has filled the model.
 pub(super) fn inherit(model: &mut Model, card: Option<&Card>) -> Result<(), Failure> {
+    if model.is_loaded {
+        return Ok(());
+    }
     let mut base = std::mem::take(&mut model.source_files);
     if let Some(card) = card.filter(|card| card.contains_key(GENERATION)) {
         let read = |name: &str| Some((name.to_owned(), read_text(card.get(name)?).ok()?));
@@ -38,8 +44,11 @@ pub(super) fn inherit(model: &mut Model, card: Option<&Card>) -> Result<(), Fail
 }
 
 /// A value of the model stays if it is not the one in the base's config, because the script has then set it.
-fn merged(mut own: Settings, base: Settings, configs: &[Settings]) -> Settings {
+fn merged(mut own: Settings, mut base: Settings, configs: &[Settings]) -> Settings {
     own.remove(DERIVED);
+    if own.get("do_sample") == Some(&false.into()) {
+        base.retain(|key, _| !OF_SAMPLING.contains(&key.as_str()));
+    }
     for (key, value) in base {
         let derived = configs.iter().find_map(|config| {
             let value = config.get(&key).filter(|value| !value.is_null());

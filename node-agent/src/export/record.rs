@@ -27,6 +27,8 @@ pub(super) struct Model {
     /// Why the model could not be described.
     pub(super) error: Option<String>,
     pub(super) files: Files,
+    /// Whether `from_pretrained` has created it, and so has given it its generation settings.
+    pub(super) is_loaded: bool,
     /// The configs of the folder from which `init_from` has filled the model.
     #[serde(skip)]
     pub(super) source_files: Files,

@@ -62,7 +62,8 @@ def test_a_folder_needs_a_choice_between_sets_of_weights(run, tmp_path):
     assert_equal(weights(run, "--weights=a"), mean.module.state_dict())
     assert_equal(weights(run, "--weights=a", "--average=1,2")["0.weight"], sum(means) / 2)
     ema.copy_to()
-    assert_equal(weights(run, "--weights=b"), model.state_dict())
+    for name in ("b", "b/shadow_params"):  # Only this one is unique after `average_parameters`.
+        assert_equal(weights(run, f"--weights={name}"), model.state_dict())
 
 
 def test_a_copy_gets_the_config_and_the_ties_of_the_model(run):
@@ -148,3 +149,17 @@ def test_generation_settings_of_the_base_survive_a_resume(run, tmp_path):
     settings.bos_token_id = 5
     written = json.loads((exported(run) / "generation_config.json").read_text())
     assert written.items() >= settings.to_diff_dict().items()
+
+
+@pytest.mark.parametrize("is_loaded", [True, False])
+def test_generation_settings_that_the_script_has_cleared_stay_so(run, tmp_path, is_loaded):
+    model = llama()
+    model.generation_config.update(do_sample=True, top_p=0.9, repetition_penalty=1.5)
+    model.save_pretrained(base := tmp_path / "base")
+    model = type(model).from_pretrained(base) if is_loaded else llama()
+    model.generation_config.do_sample, model.generation_config.top_p = False, None
+    if is_loaded:
+        model.generation_config.repetition_penalty = None
+    save(run, {"model": model})
+    opened = transformers.GenerationConfig.from_pretrained(exported(run, f"--config={base}"))
+    assert (opened.top_p, opened.repetition_penalty) == (None, None if is_loaded else 1.5)
