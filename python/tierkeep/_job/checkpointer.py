@@ -178,7 +178,7 @@ class Checkpointer:
             another job's run that happens to have the same path. If a run was saved with `job="a"`,
             resuming it with `job="b"` raises `InvalidError`. By default, tierkeep derives a name
             from the scheduler or the launcher. A job whose derived name has changed normally still
-            resumes, as the manual's page "Several nodes" explains.
+            resumes, as the manual's page "Disaster recovery" explains.
         every_minutes: Save at most once in this many minutes. By default, there is no such limit.
             The saved steps are still multiples of `every`. At each multiple, the ranks communicate
             to agree on whether it is time to save, so set `every` high enough that this happens at
