@@ -250,13 +250,16 @@ def test_skip_leaves_out_its_batches_once_through_two_kills(ram, tmp_path, way, 
     plain = [*finished(*job, None, total + skip).batches.values()]
     del plain[at : at + skip]
     finished(*job, "run", at + 6)
-    trained = {}
+    # An Accelerate script derives its epoch from the step, so the skipped steps must count.
+    trained, jump = {}, skip * (way == "Accelerate")
     for kill in (at + 1, at + 7, at + 19, 0):  # The first one comes before any save.
-        back = f"{at}:skip={skip}"
-        result = start(*job, "run", total, kill=kill, back=back, skips_first=kill != at + 19)
+        options = {"back": f"{at}:skip={skip}", "skips_first": kill != at + 19}
+        result = start(*job, "run", total + jump, kill=kill and kill + jump, **options)
         assert (result.code == 0) == (kill == 0), result.log
-        assert result.batches == {step: plain[step - 1] for step in result.batches}, result.log
-        trained |= result.batches
+        assert "tierkeep: warning" not in result.log
+        batches = {step - jump: batch for step, batch in result.batches.items()}
+        assert batches == {step: plain[step - 1] for step in batches}, result.log
+        trained |= batches
     assert [*trained] == [*range(at + 1, total + 1)]
     assert how == 2 or result.weight == weight_after(plain, [RATE] * total)
 
@@ -322,6 +325,16 @@ def test_skip_shortens_a_run_of_epochs_and_may_not_pass_its_end(run):
         counted(run, None, back="2:skip=4", **how)
     for _ in range(2):
         assert counted(run, None, back="2:skip=2", **how) == epoch[:2] + epoch[1:]
+
+
+def test_restart_of_a_branch_repeats_the_request_as_it_was_given(run, tmp_path, capfd):
+    counted(run, 6)
+    branch = {"resume_from": str(run), "resume_step": 4}
+    for back in ("4:skip=1", "4:skip=1:2", "4:skip=1"):
+        assert counted(tmp_path / "branch", 6, back=back, **branch) == [0, 1, 2, 3, 5, 6]
+    log = capfd.readouterr().err
+    assert "this request for step 4," in log
+    assert "4:skip=1:3" in log
 
 
 def test_skip_that_cannot_be_carried_out_is_refused(run):

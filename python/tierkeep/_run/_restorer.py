@@ -508,7 +508,7 @@ class Restorer:
         if request.step not in (0, self._resume_step):
             return request
         if request.step:
-            request = request._replace(step=0, label=str(request))
+            request = request._replace(step=0, label=str(request), given=request)
         try:
             branch.find(read_only=True)
         except CheckpointNotFoundError:

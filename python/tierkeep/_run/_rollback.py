@@ -22,6 +22,8 @@ class Rollback(NamedTuple):
     is_native: bool = False
     #: The steps whose data is left out, as the label says.
     skip: int = 0
+    #: The user's request, if this one starts a branch over in its place.
+    given: Rollback | None = None
 
     def __str__(self) -> str:
         return f"{self.step}:{self.label}" if self.label else str(self.step)
@@ -43,4 +45,6 @@ def parse(given: int | str | None, *, can_skip: bool = False) -> Rollback | None
 
 def log_repeat(request: Rollback, done: set[str]) -> None:
     """Reports that `request` has no effect, because it is among those that are `done`."""
+    if request.given is not None:
+        request, done = request.given, {one.removeprefix("0:") for one in done}
     _status.report(repeat_notice(str(request), _advice.go_back(str(request), done)))

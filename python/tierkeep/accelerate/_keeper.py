@@ -9,6 +9,7 @@ go to disk while the training waits.
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import itertools
 import logging
@@ -132,6 +133,9 @@ class Keeper:
 
         Call it on all ranks, after the accelerator has prepared everything and before you begin to
         iterate over the data loaders. See `Checkpointer.restore` for the arguments and the result.
+
+        With `rollback_to="500:skip=50"`, the result's `step` is 550, so that a script can still
+        compute its epoch from the step.
         """
         if not prepared(self.accelerator).models and self.ckpt.latest_step() is None:
             raise InvalidError("nothing is prepared: call accelerator.prepare(...) first")
@@ -154,8 +158,8 @@ class Keeper:
         if found is not None:
             self._untrained.resumed(found.step)
             self._hooks.load(found, lambda: held.first(found))
-        self._skip(self._job.facts.skipped_steps)
-        return restored
+        self._skip(skipped := self._job.facts.skipped_steps)
+        return restored and dataclasses.replace(restored, step=restored.step + skipped)
 
     def _skip(self, steps: int) -> None:
         """The training data is the only loader, or the only one that was within an epoch."""

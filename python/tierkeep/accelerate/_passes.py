@@ -46,7 +46,7 @@ class FollowedPlace(Place):
         self._restored_epoch = 0
         #: The steps and the batches that the next pass leaves out.
         self.skipped = 0, 0
-        #: Whether the run has ever done that, so that its step no longer shows its place.
+        #: Whether the run has ever done that, so that the script's count may not show its place.
         self._has_skipped = False
         #: Whether the script has not moved on since the restore.
         self._is_restored = False
@@ -112,7 +112,7 @@ class FollowedPlace(Place):
         return has_place and other.dataset is self._loader.dataset
 
     def _overrules_script(self) -> bool:
-        """Scripts compute the argument of `skip_first_batches` from the step."""
+        """A script's own count of its batches, for `skip_first_batches`, lacks the skipped ones."""
         return self._is_restored and (self._has_skipped or self.skipped[0] > 0)
 
     def follow(self, source: Any) -> Iterator[Any]:
