@@ -423,7 +423,7 @@ def test_state_saved_by_rank_0_is_fetched_from_its_node(run: Path, world: int) -
     for ckpt in job:
         held = RankState(ckpt, Job(ckpt), {"model": nn.Linear(2, 2)}, {"own": torch.full((2,), 9)})
         if ckpt.rank == 1:
-            held.job.reader = lambda: SimpleNamespace(choose_for=unreachable)
+            held.job.reader = lambda _: SimpleNamespace(choose_for=unreachable)
         found = held.fill(held.job.find(), Request())
         assert found is not None and found.step == 1
         assert (held.big["model"].weight == 5).all()

@@ -65,9 +65,10 @@ def test_run_has_the_flags():
     flags = {it.usage.split()[0].removeprefix("--") for it in options if it.is_flag}
     flags.update(re.findall(r'visible_alias = "(.+?)"', read("node-agent/src/cli/schedule.rs")))
     assert {flag.replace("-", "_") for flag in flags} & SETTINGS.keys() == {*having(FLAG)}
-    # These reach the script as variables. The other three have a way of their own.
+    # These reach the script as variables. The others have a way of their own.
     passed_on = re.findall(r'^ +\("(\w+)", ', read("node-agent/src/run/schedule.rs"), re.M)
-    assert {*passed_on} == {*having(FLAG)} - {"disk", "ram_dir", "allow_pickle"}
+    others = {"disk", "ram_dir", "allow_pickle", "resume_from", "resume_step"}
+    assert {*passed_on} == {*having(FLAG)} - others
     assert {*passed_on} <= {*having(VARIABLE)}
 
 

@@ -45,8 +45,8 @@ TOPICS = {
         Setting("mode", None, VARIABLE | FLAG | CORE),
     ),
     "Starting and saving": (
-        Setting("resume_from", path),
-        Setting("resume_step"),
+        Setting("resume_from", path, FLAG),
+        Setting("resume_step", None, FLAG),
         Setting("job", None, VARIABLE | CORE),
         Setting("every_minutes", _checks.minutes, VARIABLE | FLAG | SCHEDULE, default=0),
         Setting("busy", choice("wait", "skip"), VARIABLE),
