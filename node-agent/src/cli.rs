@@ -226,7 +226,7 @@ pub(crate) struct Doctor {
     /// Check that this much shared memory is available, as in 160GiB.
     ///
     /// To find what a job needs, multiply the size of one rank's state by the number of ranks on this
-    /// machine, and by the number of copies in RAM (the setting `slots`, normally 2)
+    /// machine, and by the number of copies in RAM: normally 2, or 4 with replicas on other nodes
     #[arg(long, value_name = "SIZE")]
     pub(crate) need: Option<ByteSize>,
     /// Also check that an agent can listen at this address for the agents of other nodes, as in [::]:9178

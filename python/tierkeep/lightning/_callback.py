@@ -61,11 +61,12 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     The callback works alongside Lightning's `ModelCheckpoint`. If you do not want Lightning's own
     checkpoints, pass `enable_checkpointing=False` to the `Trainer`.
 
-    The step of a checkpoint is `trainer.global_step`. That counter can grow by more than 1 in a
-    batch, for example with several optimizers. If it jumps over a step at which a save is due, the
-    callback saves the step that the counter has reached instead. Under manual optimization,
-    Lightning does not count an update that bypasses its `step`, such as SAM's `second_step`. The
-    callback adds 1 to the step of its checkpoints for each batch that has only such updates.
+    The callback numbers each checkpoint with `trainer.global_step`. That counter can grow by more
+    than 1 in a batch, for example with several optimizers. If it jumps over a number at which a
+    save is due, the callback saves under the number that the counter has reached. Under manual
+    optimization, Lightning counts only calls of the optimizer's `step` method, and so misses
+    updates such as SAM's `second_step`. For each batch that has only such updates, the callback
+    adds 1 to the numbers of its checkpoints.
 
     The callback saves only between two batches or two epochs, when all the work for the finished
     batch is done: its hooks, its scheduler steps and any validation. A resume therefore neither
