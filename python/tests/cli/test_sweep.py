@@ -20,7 +20,7 @@ from lab import COMMAND
 
 import tierkeep
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.system
 
 KILLED = """
 import os, sys, tierkeep
