@@ -139,7 +139,7 @@ def test_no_rank_waits_for_one_that_has_stopped_comparing(run):
         import tierkeep._cluster.ranks.group as waits
         until = waits.until
 
-        def never_in_vain(is_so, seconds, pause):
+        def never_in_vain(is_so, seconds, *pauses):
             assert until(is_so, min(seconds, 20)) or seconds < 20
             return is_so()
 
