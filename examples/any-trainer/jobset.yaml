@@ -70,7 +70,7 @@ spec:
                 - name: out
                   emptyDir: {}
                 - name: command # +
-                  image: {reference: "tierkeep-agent:0.3.0"} # +
+                  image: {reference: "tierkeep-agent:0.4.0"} # +
                 - name: tierkeep # +
                   hostPath: {path: /run/tierkeep, type: Directory} # +
                 - name: identity # +

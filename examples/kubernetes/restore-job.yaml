@@ -35,7 +35,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: restore
-          image: tierkeep-agent:0.3.0
+          image: tierkeep-agent:0.4.0
           command: [tierkeep, restore, "s3://models/team-a/gpt", --to, /out/gpt]
           envFrom:
             - secretRef: {name: bucket-credentials, optional: true}
