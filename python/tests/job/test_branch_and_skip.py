@@ -363,6 +363,7 @@ def test_branch_goes_back_to_its_beginning_while_its_parent_has_that(run, caplog
     with pytest.raises(tierkeep.CheckpointNotFoundError, match="resume_from"):
         branch(5, back="2:skip=4")
     assert branch(5, back="2:Skip=3") == [0, 1, 5, 6, 7]
+    assert counted(run.with_name("branch"), 6, back="2:Skip=3") == [0, 1, 5, 6, 7, 8]
 
 
 def test_branch_onto_another_history_is_refused(run):

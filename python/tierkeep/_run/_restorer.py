@@ -486,7 +486,9 @@ class Restorer:
             self.goes_back = rollback_to is not None and self.is_pending(rollback_to)
             if rollback_to is not None:
                 self.failed_step = None
-                self.script.record_rollbacks([str(rollback_to)])
+                # A later start may have the user's request without `resume_from`.
+                given = rollback_to.given or rollback_to
+                self.script.record_rollbacks([str(rollback_to), str(given)])
         if found is None and how == "newest" and self._session.rank == 0:
             self._session.check_own_folder()
         if found is not None and how == "newest" and not is_named:
