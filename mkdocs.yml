@@ -59,8 +59,8 @@ nav:
       - Test a resume: docs/guides/rehearse.md
   - Work with a run:
       - Work with a run: docs/start/runs.md
-      - Branch, skip data and average: docs/guides/experiments.md
-      - Logs and reinforcement learning: docs/guides/recipes.md
+      - Average, branch and skip data: docs/guides/experiments.md
+      - Logs and reinforcement learning: docs/start/recipes.md
       - Import and export: docs/guides/export.md
   - Clusters:
       - Buckets: docs/guides/buckets.md

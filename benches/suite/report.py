@@ -1,4 +1,4 @@
-"""Turns one run into benches/RESULTS.md and its summary in the manual."""
+"""Turns one run into benches/RESULTS.md."""
 
 from __future__ import annotations
 
@@ -29,10 +29,6 @@ CONTROLS = {
     ("tierkeep", "tierkeep, again"): tuple(COLUMNS),
     ("torch.save", "torch.save, mmap"): ("stall", "lost", "durable", "cpu"),
 }
-SUMMARY_TOOLS = (
-    "tierkeep", "torch.save, mmap", "safetensors", "fork, safetensors", "dcp.async_save, thread",
-    "Orbax", "DLRover",
-)  # fmt: skip
 PACKAGES = (
     "torch", "transformers", "lightning", "accelerate", "deepspeed", "safetensors",
     "orbax-checkpoint", "torch_checkpointing",
@@ -56,13 +52,12 @@ class Run:
         tools = dict.fromkeys(row["tool"] for row in self.trials if column in row)
         return {tool: median(self.values(tool, column)) for tool in tools}
 
-    def cell(self, tool: str, column: str, has_range: bool = True) -> str:
+    def cell(self, tool: str, column: str) -> str:
         found = self.values(tool, column)
         if not found or isinstance(found[0], str):
             return "".join(found)
-        digits = 3 if has_range and column in ("stall", "ram", "hot") else 2
-        spread = f" ({min(found):.2f}-{max(found):.2f})" if has_range else ""
-        return f"{median(found):.{digits}f}{spread}"
+        digits = 3 if column in ("stall", "ram", "hot") else 2
+        return f"{median(found):.{digits}f} ({min(found):.2f}-{max(found):.2f})"
 
 
 def machine() -> str:
@@ -138,17 +133,3 @@ def comparison(run: Run, column: str) -> list[str]:
         else:
             cells.append("")
     return cells
-
-
-def update_summary(path: Path, run: Run) -> None:
-    columns = {name: COLUMNS[name] for name in ("stall", "lost", "cold", "memory")}
-    columns["flip"] = "A flipped bit"
-    lines = [[tool, *(run.cell(tool, name, False) for name in columns)] for tool in SUMMARY_TOOLS]
-    about = (
-        f"Each tool saves {run.tools_size} of a GPT's weights and Adam state. Medians of "
-        f"{len(run.values('tierkeep', 'stall'))} rounds on {machine()}:"
-    )
-    marker = "<!-- written by make bench -->"
-    before, _, after = path.read_text().split(marker)
-    text = f"\n\n{paragraph(about)}\n\n{table(['Tool', *columns.values()], lines)}\n\n"
-    path.write_text(marker.join([before, text, after]))

@@ -1,4 +1,4 @@
-"""Measures the installed tierkeep, and writes benches/RESULTS.md and its summary in the manual.
+"""Measures the installed tierkeep, and writes benches/RESULTS.md.
 
 With `--tiny` or `--only`, it only prints. TIERKEEP_BENCH_DIR chooses the disk.
 """
@@ -73,7 +73,6 @@ def main() -> None:
         print(f"\n{page}", file=screen)
         if not (args.tiny or args.only):
             (ROOT / "benches" / "RESULTS.md").write_text(page)
-            report.update_summary(ROOT / "docs" / "start" / "comparison.md", run)
     sys.exit(bool(run.errors))
 
 

@@ -36,11 +36,27 @@ ELSEWHERE = {
         "See [Folder layouts](layouts.md)": "steps done latest include",
         "See [End a job that hangs](../guides/failures.md#end-a-job-that-hangs)": "hang-after",
         "See [Go back to an older step](../start/runs.md#go-back-to-an-older-step)": "rollback-to",
+        "See [Branch from a step](../guides/experiments.md#branch-from-a-step)": (
+            "resume-from resume-step"
+        ),
+        "See [Crashes](../guides/failures.md#crashes)": "restarts",
+    },
+    "tierkeep export": {
+        "See [Export the mean of several steps]"
+        "(../guides/experiments.md#export-the-mean-of-several-steps)": "average average-last",
+        "See [Export a model](../guides/export.md#export-a-model)": "weights config merge base",
+        "See [Leave tierkeep](../guides/export.md#leave-tierkeep)": "state format",
+    },
+    "tierkeep doctor": {
+        "See [Sizing](../sizing.md#copies-in-memory)": "need",
+        "See [Check your GPUs](../guides/pytorch.md#check-your-gpus)": "devices",
     },
 }
 #: The first words of the paragraphs that only `--help` shows, because another page has their facts.
 REPEATED = {
-    "tierkeep run": ("If the job has several",),
+    "tierkeep run": ("Without --folder", "With --folder", "If the job has several"),
+    "tierkeep ls": ("For a folder or bucket prefix",),
+    "tierkeep agent device-plugin": ("Training pods reach", "The plugin must run"),
     "tierkeep rm": ("If this node has an agent",),
     "tierkeep agent": ("The agent reads its settings",),
     "tierkeep rehearse": ("tierkeep runs your script", "The checkpoints go to"),

@@ -65,7 +65,7 @@ INTEGRATIONS = {
 SETTINGS = Path(__file__).parents[1] / "reference" / "settings.md"
 NEVER_SKIPS = 'The `Checkpointer` option `busy="skip"`'
 #: The first words of the paragraphs and examples that only `help()` shows, because another page
-#: has their facts.
+#: has their facts, or because they describe how an integration works inside.
 REPEATED = {
     "tierkeep.Checkpointer": (
         "A run is one experiment",
@@ -76,6 +76,9 @@ REPEATED = {
         "With `ranks=[0, 4]`",
         "The method `loop` restores",
         "Only one job at a time",
+        "state = ",
+        "A rank that is not listed",
+        "Pass the same value of `busy`",
     ),
     "loop": ("for step", "At the end of each", "When the job receives", "If you leave the loop"),
     "restore": (
@@ -84,14 +87,22 @@ REPEATED = {
         "`init_from` normally",
         "Remove `include`",
         "If the source fills a model only",
+        "By default, the `init_from`",
     ),
-    "step": ("In a single-process job", "A checkpoint contains no"),
+    "step": (
+        "In a single-process job",
+        "A checkpoint contains no",
+        "By default, tierkeep decides",
+        "After SIGTERM or Ctrl-C",
+        "In the middle of gradient",
+    ),
     "save": (
         "Normally, the method returns",
         "If a save fails after",
         "tierkeep warns when it first",
         "A final `save`",
         "If your script ignores the stop",
+        "On CUDA, `capture",
     ),
     "stop_requested": (
         "In the middle of gradient",
@@ -99,9 +110,12 @@ REPEATED = {
         "The first call of",
         "That delay lets",
         "The ranks are sure to stop",
+        "ckpt.step(",
+        "In a single-process job",
+        "In a job with several ranks, all",
     ),
-    "tierkeep.Save": ("A new checkpoint is at first",),
-    "tierkeep.Rng": ("If you resume with more",),
+    "tierkeep.Save": ("A new checkpoint is at first", 'With `capture="overlap"`'),
+    "tierkeep.Rng": ("If you resume with more", "With `ranks=[0]`"),
     "tierkeep.attach": ("import orbax", "The manager still writes"),
     "tierkeep.load": ("`load` takes no lock",),
     "tierkeep.remove": ("If a run in a bucket may", "`remove` deletes all"),
@@ -114,8 +128,10 @@ REPEATED = {
         "If you start a finished job",
         "If you pass `keep_best`",
         "If you set the Trainer's `load_best",
+        'With `capture="overlap"`',
+        "Your own callbacks do not",
     ),
-    "newest": ("The Trainer may also have",),
+    "newest": ("The Trainer may also have", "This method ignores checkpoints"),
     "tierkeep.lightning.CheckpointCallback": (
         "trainer = ",
         "Gradients are not saved",
@@ -126,15 +142,45 @@ REPEATED = {
         "Once the run has a checkpoint",
         "If you start a finished job",
         "After SIGTERM",
+        "At a save, each rank",
     ),
-    "tierkeep.lightning.CheckpointIO": (NEVER_SKIPS,),
-    "tierkeep.accelerate.Keeper": ("If all ranks have the same model",),
-    "tierkeep.torch.training_state": ("state = ", "You can switch", "With pipeline parallelism"),
-    "tierkeep.torch.StorageWriter": ("writer = ", "If the path names the step"),
+    "tierkeep.lightning.CheckpointIO": (
+        NEVER_SKIPS,
+        "A file that Lightning removes",
+        "A checkpoint's step number",
+    ),
+    "tierkeep.accelerate.Keeper": (
+        "If all ranks have the same model",
+        "After a restore, each",
+        'With `capture="overlap"`',
+        "Your script may also write",
+    ),
+    "tierkeep.torch.training_state": (
+        "state = ",
+        "You can switch",
+        "With pipeline parallelism",
+        "With `trainable_only=True`",
+    ),
+    "tierkeep.torch.StorageWriter": (
+        "writer = ",
+        "If the path names the step",
+        "Each rank copies its part",
+    ),
     "tierkeep.torch.StorageReader": ("reader = ", "To read data that is stored"),
     "tierkeep.deepspeed.CheckpointEngine": ("The checkpoints of all tags", "If the checkpoint con"),
-    "tierkeep.orbax.Handler": ("ocp.CheckpointManager(", NEVER_SKIPS),
+    "tierkeep.orbax.Handler": (
+        "ocp.CheckpointManager(",
+        NEVER_SKIPS,
+        "Saving through Orbax adds",
+        "If the newest committed",
+    ),
     "tierkeep.torch_checkpointing.configured": (NEVER_SKIPS, "All checkpoints stay"),
+    "guard": ("Your other code does not wait",),
+    "report": ("Call this method after",),
+    "tierkeep.deepspeed.resume": (
+        "If the job has more ranks than before",
+        "DeepSpeed normally finds",
+    ),
 }
 AS_SETTINGS = "These mean the same as in [Settings](settings.md)."
 AS_COMMON = "See [the common arguments](../integrations.md#common-arguments)."
@@ -158,6 +204,13 @@ ELSEWHERE = {
             "dry_run force"
         ),
     },
+    "tierkeep.torch.training_state": {AS_COMMON: "trainable_only"},
+    "tierkeep.torch.StorageReader": {
+        "These mean the same as in [`tierkeep.load`](../python.md#tierkeepload).": (
+            "ram_dir storage_options allow_pickle threads"
+        )
+    },
+    "tierkeep.orbax.Handler": {AS_COMMON: "timeout_s"},
     "tierkeep.torch.StorageWriter": {AS_COMMON: "level timeout_s"},
     "tierkeep.transformers.CheckpointCallback": {AS_COMMON: "trainable_only"},
     "tierkeep.accelerate.Keeper": {AS_COMMON: "trainable_only"},
@@ -312,7 +365,12 @@ def paragraphs(definition: Definition, name: str = "") -> Iterator[str]:
             is_settings = (definition.name, section[1]) == ("Checkpointer", "Args")
             if is_settings and not (entries := [it for it in entries if not is_in_settings(it)]):
                 continue
-            yield f"**{LISTS[section[1]]}**{section[2] or ''}"
+            heading = f"**{LISTS[section[1]]}**{section[2] or ''}"
+            if section[1] == "Raises":  # `help()` has the conditions.
+                classes = ", ".join(f"`{entry.partition(':')[0]}`" for entry in entries)
+                yield f"{heading}: {classes}."
+                continue
+            yield heading
             if is_settings and not section[2]:
                 yield "[Settings](settings.md) describes all keyword arguments."
             links = ELSEWHERE.get(name, {}) if section[1] == "Args" else {}

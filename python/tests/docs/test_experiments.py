@@ -38,7 +38,8 @@ def test_examples(ram, tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", f"{Path(COMMAND).parent}:{os.environ['PATH']}")
     branch, skip = re.findall(r"```python\n(.*?)```", PAGE, re.S)
     assert started(skip.replace(', rollback_to="200:skip=20"', "")) == [*range(1, 301)]
-    subprocess.run(["sh", "-ec", re.findall(r"```sh\n(.*?)```", PAGE, re.S)[0]], check=True)
+    for export in re.findall(r"^(?:\$ )?(tierkeep export .*)", PAGE, re.M):
+        subprocess.run(export.replace("ckpt/gpt", "ckpt/demo").split(), check=True)
     assert load_file("mean/model.safetensors")["weight"] == 200
     assert load_file("mean.safetensors")["weight"] == 250
     assert started(branch) == [*range(201, 301)]

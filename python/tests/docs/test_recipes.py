@@ -1,4 +1,4 @@
-"""The recipes of docs/guides/recipes.md survive kills and rollbacks."""
+"""The recipes of docs/start/recipes.md survive kills and rollbacks."""
 
 import json
 import re
@@ -13,7 +13,7 @@ from repository import ROOT
 
 pytestmark = pytest.mark.slow
 
-PAGE = (ROOT / "docs/guides/recipes.md").read_text()
+PAGE = (ROOT / "docs/start/recipes.md").read_text()
 OPEN_CSV, CSV, TENSORBOARD, WANDB, DQN = re.findall(r"```python\n(.*?)```", PAGE, re.S)
 PACKAGES = Path(sys.prefix, "recipes")
 

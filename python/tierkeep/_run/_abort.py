@@ -6,6 +6,7 @@ This module only supplies that fact. The core decides whether a later start goes
 # Invariants
 
 - Only a start that has restored its training state, or found none to restore, records an abort.
+- Only the lowest rank that saves records one.
 - A stop signal, Ctrl-C and one of tierkeep's own errors are no aborts, and neither is an error
   after the last step. The loss of another rank is one, because it arrives as an ordinary error.
 - An exit code is seen only if it leaves a `with` block or comes from `sys.exit`. Python does not

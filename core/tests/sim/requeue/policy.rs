@@ -1,5 +1,36 @@
 //! The rules of a restart with default options, as checks of what the ranks have seen. Each error begins
 //! with the kind of the violation.
+//!
+//! The failure messages cite these rules by number:
+//!
+//! 1. The job resumes from the newest acknowledged step that still exists on its nodes, in its folder or in
+//!    its bucket. A newer step may have been on the disk of a node that is now missing. If the job finds a
+//!    record of such a step, it must name that step in a warning.
+//! 2. If a restart resumes from an older step, the run's history branches. Later restarts must continue the
+//!    new branch, and the old steps must stay readable until it has passed them.
+//! 3. A restart takes at most 3 s. It may take longer only in these cases:
+//!    - It waits for a node, an installed agent or the bucket that is down. It must log such a wait if that
+//!      exceeds 10 s.
+//!    - An earlier job is frozen. The restart can take over that job's lock on the run only when the lock
+//!      has expired.
+//! 4. A restart must never begin again at step 0 if the run is known to have steps in its most durable
+//!    tier, such as the bucket. Nor may a restart fail with an error, except in these cases:
+//!    - Another job is still using the run.
+//!    - The path holds a different run.
+//!    - The most durable tier cannot be reached, and no other tier has a step.
+//! 5. If a restart fails, all ranks get an error with the same cause, at most 3 s after rank 0. If the
+//!    cause is missing nodes, the error names a command or an environment variable that lets the user
+//!    continue.
+//! 6. Adding a tier never weakens the guarantees of another. For example, an outage of the bucket must not
+//!    keep the job from resuming from disk.
+//!
+//! Rule 2 has an exception. A job that starts during an outage of the bucket cannot read the records of
+//! earlier restarts there, so it may resume on the wrong branch. When the bucket answers again and has the
+//! record of a restart that the job did not know of, the job must end. All its ranks must get an error, at
+//! the latest at its first upload.
+//!
+//! All ranks must restore the same step bit for bit, and a read-only process must choose that step too.
+//! After a crash inside `save`, it may choose an older one until the agents have completed the last step.
 
 use std::time::Duration;
 

@@ -19,10 +19,16 @@ PACKAGES = [
 
 
 def summary(titles: dict[str, str], scenarios: list[Scenario], cells: list[Cell]) -> str:
-    """The table and the versions. `titles` has the title of each library, by its name."""
-    rows = [["Loader", *(scenario.title for scenario in scenarios)]]
+    """The table, in which libraries with the same results share a row, and the versions.
+
+    `titles` has the title of each library, by its name.
+    """
+    groups: dict[tuple[str, ...], list[str]] = {}
     for name, title in titles.items():
-        rows.append([title, *(cell.verdict.value for cell in cells if cell.library == name)])
+        results = tuple(cell.verdict.value for cell in cells if cell.library == name)
+        groups.setdefault(results, []).append(title)
+    rows = [["Loader", *(scenario.title for scenario in scenarios)]]
+    rows += [["<br>".join(group), *results] for results, group in groups.items()]
     lines = [f"| {' | '.join(row)} |" for row in rows]
     lines.insert(1, "|---" * len(rows[0]) + "|")
     versions = ",\n".join(", ".join(map(_release, names)) for names in PACKAGES)
