@@ -51,7 +51,7 @@
       labels: {severity: warning}
       annotations:
         summary: No agent answers on {{ $labels.node }}
-        description: Trainers there go on and keep their slots; saves begin to fail after 30 seconds.
+        description: Training there continues, but saves begin to fail after 30 seconds.
         runbook_url: "@RUNBOOKS@#agent-down"
     - alert: TierkeepAgentMissing
       # By kube-state-metrics: an agent that was never started has no metrics of its own.
@@ -103,7 +103,7 @@
       for: 10m
       labels: {severity: warning}
       annotations:
-        summary: "{{ $labels.run }}: the newest step in {{ $labels.tier }} stands still while training goes on"
+        summary: "{{ $labels.run }}: training continues, but no new step reaches {{ $labels.tier }}"
         description: What is lost with RAM grows with every step.
         runbook_url: "@RUNBOOKS@#tier-stands"
     - alert: TierkeepSavesFail

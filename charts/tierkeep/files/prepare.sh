@@ -12,7 +12,7 @@ refuse() {
 # Memory, and enough of it: what is beyond the tmpfs would be refused to trainers one by one, later.
 kind=$(stat -f -c %T "$RAM_DIR")
 if [ "$kind" != tmpfs ]; then
-    refuse "ram.hostPath: $RAM_DIR is $kind on this node, and the RAM tier lies on tmpfs" \
+    refuse "ram.hostPath: $RAM_DIR is $kind on this node, but the RAM tier needs a tmpfs" \
         "give a directory below /dev/shm, or below another tmpfs of the node"
 fi
 set -- $(stat -f -c '%b %S' "$RAM_DIR")

@@ -5,7 +5,7 @@
 {{- $prefix := printf "%s = " (index . 1) }}
 {{- $old := regexFind (printf "(?m)^%s.*$" $prefix) (get $installed "agent.toml") | trimPrefix $prefix }}
 {{- if and $old (ne $old (last . | toJson)) }}
-{{- fail (printf "%s: the installed release uses %s. With %q, jobs would not find their checkpoints and would start at step 0. Keep the old value, or see \"Change the directories\" in the chart's README" (first .) $old (last .)) }}
+{{- fail (printf "%s: the installed release uses %s. With %q, jobs would not find their checkpoints and would start at step 0. Keep the old value, or see \"Upgrade\" in docs/clusters/agent.md" (first .) $old (last .)) }}
 {{- end }}
 {{- end }}
 {{- with .Values }}
@@ -15,7 +15,7 @@
 {{- range $i, $path := $paths }}
 {{- range $j, $other := concat $paths $own }}
 {{- if and (ne $i $j) (hasPrefix (printf "%s/" $other) (printf "%s/" $path)) }}
-{{- fail (printf "%s: %s lies in %s, which has another use: each directory is for one thing" (index $names $i) $path $other) }}
+{{- fail (printf "%s: %s is inside %s, which has another use. Choose a separate directory" (index $names $i) $path $other) }}
 {{- end }}
 {{- end }}
 {{- end }}

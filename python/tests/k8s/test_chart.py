@@ -172,7 +172,7 @@ REFUSED: list[tuple[Values, str]] = [
         {"disk": {"hostPath": "/dev/shm/tierkeep/disk"}},
         "disk.hostPath: /dev/shm/tierkeep/disk lies",
     ),
-    ({"socket": {"hostPath": "/var/lib/tierkeep"}}, "/var/lib/tierkeep lies in"),
+    ({"socket": {"hostPath": "/var/lib/tierkeep"}}, "/var/lib/tierkeep is inside"),
     ({"ram": {"hostPath": "/run/tierkeep-control/x"}}, "ram.hostPath"),
     ({"agent": {"uid": 0}}, "/agent/uid"),
     ({"agent": {"identity": "uid"}}, "/agent/identity"),
