@@ -396,7 +396,7 @@ def is_in_settings(entry: str) -> bool:
 def list_items(entries: list[str], links: dict[str, str]) -> Iterator[str]:
     """The entries, and then one item for each of the `links` to entries that are left out."""
     linked = " ".join(links.values()).split()
-    yield from (list_item(it) for it in entries if it.partition(":")[0] not in linked)
+    yield from (list_item(it) for it in entries if re.split("[,:]", it)[0] not in linked)
     for link, names in links.items():
         yield list_item(f"{', '.join(names.split())}: {link}")
 

@@ -25,9 +25,8 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
     each item is stored in a separate tierkeep run.
 
     The manager's `save` returns once the arrays have been copied to RAM, and the rest happens in
-    the background. With the option `capture="overlap"`, `save` does not even wait for the copy to
-    RAM. The arrays cannot change during that copy, because JAX arrays are immutable, and an array
-    that you donate keeps its memory until it has been copied.
+    the background. With the option `capture="overlap"`, arrays on CPUs are copied in the
+    background too. You can still donate them to the next step.
 
     Saving through Orbax adds two waits that you would not have with a `tierkeep.Checkpointer`.
     First, Orbax synchronizes the processes with barriers. Second, Orbax does not start a save until
