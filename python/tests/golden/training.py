@@ -63,6 +63,117 @@ with tierkeep.Checkpointer("run", every=100) as ckpt:
 print(json.dumps(steps))
 """
 
+#: The data is a generator around a loader. Takes the options of the run and of the loop.
+BRANCH = """
+import json, sys, torch, tierkeep
+
+path, total, seed, options, how = json.loads(sys.argv[1])
+torch.manual_seed(seed)
+loader = torch.utils.data.DataLoader(range(20), batch_size=4, shuffle=True)
+
+def endless():
+    while True:
+        yield from loader
+
+steps = []
+with tierkeep.Checkpointer(path, every=100, **options) as ckpt:
+    for step, rows in ckpt.loop({"w": torch.zeros(1)}, total, data=endless(), **how):
+        steps.append([step, rows.tolist()])
+print(json.dumps(steps))
+"""
+
+#: Step 2 changes what no `state_dict` has. Prints all weights.
+OMITTED = """
+import json, sys, torch, tierkeep
+from torch.nn.utils import prune
+
+class Outer(torch.optim.SGD):
+    def __init__(self, params):
+        super().__init__(params, lr=1.0, momentum=0.5)
+        self.inner = torch.optim.SGD(params, lr=0.25, momentum=0.5)
+
+model = torch.nn.ModuleList(torch.nn.Linear(2, 1, bias=False) for _ in range(3))
+for layer in model:
+    layer.weight.data.fill_(1)
+frozen, pruned, added = model
+master = torch.nn.Parameter(torch.ones(2))
+optimizer = Outer([frozen.weight, pruned.weight, master])
+with tierkeep.Checkpointer("run", every=100) as ckpt:
+    for step in ckpt.loop({"model": model, "optimizer": optimizer}, int(sys.argv[1])):
+        if step == 2:
+            frozen.requires_grad_(False)
+            prune.custom_from_mask(pruned, "weight", torch.tensor([[0, 1]]))
+            optimizer.add_param_group({"params": [added.weight]})
+        (sum(layer(torch.ones(2)) for layer in model) + master.sum()).backward()
+        optimizer.step()
+        optimizer.inner.step()
+        optimizer.zero_grad()
+print(json.dumps({name: it.tolist() for name, it in model.state_dict().items()} | {
+    "master": master.tolist()
+}))
+"""
+
+#: Both stop after a step. An epoch has five steps. They print the rows of each step.
+LIGHTNING = """
+import json, signal, sys, torch, lightning.pytorch as pl, tierkeep.lightning
+
+stop, seed = map(int, sys.argv[1:])
+torch.manual_seed(seed)
+steps = []
+
+class Model(pl.LightningModule):
+    def __init__(self, activation):
+        super().__init__()
+        self.save_hyperparameters()
+        self.w = torch.nn.Parameter(torch.zeros(()))
+    def training_step(self, rows):
+        steps.append([self.global_step + 1, rows.tolist()])
+        if self.global_step + 1 == stop:
+            signal.raise_signal(signal.SIGTERM)
+        return self.w * rows.sum()
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 1)
+
+pl.Trainer(
+    accelerator="cpu", max_epochs=3, logger=False, enable_checkpointing=False,
+    enable_progress_bar=False, callbacks=[tierkeep.lightning.CheckpointCallback("run", every=100)],
+).fit(Model(torch.nn.ReLU), torch.utils.data.DataLoader(range(20), batch_size=4, shuffle=True))
+print(json.dumps(steps))
+"""
+
+ACCELERATE = """
+import json, signal, sys, torch, accelerate, tierkeep.accelerate
+
+stop, seed = map(int, sys.argv[1:])
+torch.manual_seed(seed)
+accelerator = accelerate.Accelerator(cpu=True)
+loader = torch.utils.data.DataLoader(range(20), batch_size=4, shuffle=True)
+model, loader = accelerator.prepare(torch.nn.Linear(1, 1), loader)
+steps = []
+with tierkeep.accelerate.Keeper(accelerator, "run", every=100) as keeper:
+    step = found.step if (found := keeper.restore()) else 0
+    while step < 15:
+        for rows in loader:
+            steps.append([step := step + 1, rows.tolist()])
+            if step == stop:
+                signal.raise_signal(signal.SIGTERM)
+            keeper.step(step)
+print(json.dumps(steps))
+"""
+
+#: Begins with a model whose folder has generation settings.
+GENERATION = """
+import transformers, tierkeep
+
+config = transformers.GPT2Config(vocab_size=16, n_positions=4, n_embd=4, n_layer=1, n_head=1)
+transformers.GPT2LMHeadModel(config).save_pretrained("base")
+transformers.GenerationConfig(num_beams=3).save_pretrained("base")
+with tierkeep.Checkpointer("run", init_from="base") as ckpt:
+    ckpt.restore(state := {"model": transformers.GPT2LMHeadModel(config)})
+    ckpt.save(1, state)
+print("null")
+"""
+
 #: Each rank has a part of a DTensor, as a tensor subclass with two parts. Prints what it restored.
 SUBCLASS = """
 import json, os, sys, torch, torch.distributed as dist, tierkeep
@@ -200,6 +311,10 @@ def _printed(code: int, output: str, errors: str) -> Any:
 
 def run(script: str, folder: Path, *arguments: object) -> Any:
     return _printed(*processes.ended(processes.python(script, *arguments, cwd=folder)))
+
+
+def run_branch(folder: Path, path: str, total: int, seed: int, how: Any, **options: Any) -> Any:
+    return run(BRANCH, folder, json.dumps([path, total, seed, options, how]))
 
 
 def run_ranks(script: str, folder: Path, ranks: int) -> list[Any]:

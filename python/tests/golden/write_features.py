@@ -25,6 +25,7 @@ import tarfile
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -295,10 +296,10 @@ def write_results(out: Path, ram: Path) -> None:
     shutil.rmtree(out / "out")
 
 
-def write_epochs(out: Path, ram: Path) -> None:
-    """A loop that SIGTERM has stopped in its second epoch, and the steps of an undisturbed one."""
-    (out / "undisturbed.json").write_text(json.dumps(training.run(training.EPOCHS, ram, 0, 1)))
-    processes.ended(processes.python(training.EPOCHS, 7, 1, cwd=out))
+def write_stopped(script: str, out: Path, ram: Path) -> None:
+    """A job that SIGTERM has stopped in its second epoch, and the steps of an undisturbed one."""
+    (out / "undisturbed.json").write_text(json.dumps(training.run(script, ram, 0, 1)))
+    processes.ended(processes.python(script, 7, 1, cwd=out))
 
 
 def write_sharded_subclass(out: Path, ram: Path) -> None:
@@ -427,6 +428,52 @@ def write_abandoned(out: Path, ram: Path) -> None:
     (out / "folder.txt").write_text(str((out / "orbax").resolve()))
 
 
+SKIP = {"rollback_to": "3:skip=4"}
+
+
+def write_branch(out: Path, ram: Path) -> None:
+    """Step 5 of a branch that has skipped data, without its parent, and an undisturbed job."""
+    (out / "undisturbed.json").write_text(json.dumps(training.run_branch(ram, "run", 15, 1, {})))
+    training.run_branch(out, "parent", 3, 1, {})
+    training.run_branch(out, "run", 5, 1, SKIP, resume_from="parent", resume_step=3)
+    shutil.rmtree(out / "parent")
+
+
+def write_omitted(out: Path, ram: Path) -> None:
+    """Step 3 of a job with state that no `state_dict` has, and the weights after step 6."""
+    (out / "undisturbed.json").write_text(json.dumps(training.run(training.OMITTED, ram, 6)))
+    training.run(training.OMITTED, out, 3)
+
+
+def write_left_loop(out: Path, ram: Path) -> None:
+    """A loop that has saved step 2, and that `break` has left in step 3."""
+    with tierkeep.Checkpointer(out / "run", every=2) as ckpt:
+        loop = ckpt.loop(state(0, 0), 9)
+        for step in loop:
+            loop.state.update(state(0, step))
+            if step == 3:
+                break
+
+
+def write_recorded_settings(out: Path, ram: Path) -> None:
+    """A bucket of a job with `keep_every=2`, whose second start has gone back to step 2."""
+    (out / "bucket").mkdir()
+    url = f"file://{out}/bucket/run"
+    with tierkeep.Checkpointer(url, keep_last=1, keep_every=2) as ckpt:
+        for step in (1, 2, 3):
+            ckpt.save(step, state(0, step)).wait("object")
+    for step in (4, 5):
+        with tierkeep.Checkpointer(url) as ckpt:
+            ckpt.restore(state(0, 0), rollback_to=2)
+            ckpt.save(step, state(0, step))
+
+
+def write_generation(out: Path, ram: Path) -> None:
+    """A model that has begun with the weights of a folder, which is gone."""
+    training.run(training.GENERATION, out)
+    shutil.rmtree(out / "base")
+
+
 def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
     member.uid = member.gid = member.mtime = 0
     member.uname = member.gname = ""
@@ -448,7 +495,7 @@ WRITERS = {
     "ddp": write_ddp,
     "manager": write_manager,
     "results": write_results,
-    "epochs": write_epochs,
+    "epochs": partial(write_stopped, training.EPOCHS),
     "sharded_subclass": write_sharded_subclass,
     "earlier_retention": write_earlier_retention,
     "non_finite": write_non_finite,
@@ -461,6 +508,15 @@ WRITERS = {
     "after_training": write_results,
     "model_groups": write_model_groups,
     "abandoned": write_abandoned,
+    "branch": write_branch,
+    "omitted": write_omitted,
+    "left_loop": write_left_loop,
+    "recorded_settings": write_recorded_settings,
+    "generation": write_generation,
+    "lightning": partial(write_stopped, training.LIGHTNING),
+    "accelerate": partial(write_stopped, training.ACCELERATE),
+    "complete_groups": write_model_groups,
+    "replicas_with_umask": write_replicas,
     "after_stop": write_after_stop,  # The last, because its signal would affect later jobs.
 }
 

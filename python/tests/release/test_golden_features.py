@@ -150,8 +150,10 @@ def test_the_shards_of_a_lost_node_are_rebuilt_from_parity(tmp_path: Path, ram: 
 
 
 @pytest.mark.slow
-def test_stored_replica_in_ram_replaces_a_lost_node(tmp_path: Path, ram: Path) -> None:
-    run = unpack("replicas", tmp_path)
+@pytest.mark.parametrize("name", ["replicas", "replicas_with_umask"])
+def test_stored_replica_in_ram_replaces_a_lost_node(tmp_path: Path, ram: Path, name: str) -> None:
+    run = unpack(name, tmp_path)
+    assert any("umask" in it for it in records(tmp_path, "*/_held/*.json")) == ("umask" in name)
     assert not list(run.rglob("*.safetensors")), "no step is on disk"
     assert_ram_resumes_without_its_second_node(tmp_path, ram, replicas_job)
 
@@ -302,15 +304,38 @@ def test_stored_sparse_tensor_and_generator_resume(tmp_path: Path) -> None:
     assert live["generator"].get_state().equal(saved["generator"].get_state())
 
 
-def test_stored_unfinished_group_of_models_loses_no_file(tmp_path: Path) -> None:
-    """The release has not recorded the last complete versions, so the newest ones return."""
-    run = unpack("model_groups", tmp_path)
+@pytest.mark.parametrize(("name", "first"), [("model_groups", 2), ("complete_groups", 1)])
+def test_stored_unfinished_group_of_models_loses_no_file(tmp_path, name, first):
+    """If the release has not recorded the last complete versions, the newest ones return."""
+    run = unpack(name, tmp_path)
     assert records(run, "_files/0/*.json")[-1]["groups"][0]["unwritten"] == [MODELS[1]]
     job = folder_jobs.Wrapper(run, tmp_path / "out", *folder_jobs.DONE)
     resumed = job.started()
     folder_jobs.end(job, code=1)
     assert resumed == "step-1"
-    assert [(tmp_path / "out" / name).read_text() for name in MODELS] == ["start 2", "start 1"]
+    assert [(tmp_path / "out" / it).read_text() for it in MODELS] == [f"start {first}", "start 1"]
+
+
+def test_stored_step_of_a_break_is_loaded_but_not_resumed(tmp_path):
+    run = unpack("left_loop", tmp_path)
+    (manifest,) = records(run, f"{3:020}/*/rank-000000.json")
+    assert "tierkeep.left_loop" in manifest["meta"]["tags"]
+    np.testing.assert_equal(tierkeep.load(run), state(0, 3))
+    with tierkeep.Checkpointer(run) as ckpt:
+        assert_resumes(ckpt, 0, 2)
+
+
+def test_stored_retention_and_rollbacks_apply_to_the_next_start(tmp_path):
+    unpack("recorded_settings", tmp_path)
+    record = records(tmp_path, "bucket/run/attempts/*.json")[-1]
+    assert record["retention"]["keep_every"] == 2 and record["start"]["rollbacks"]
+    url = f"file://{tmp_path}/bucket/run"
+    with tierkeep.Checkpointer(url) as ckpt:
+        assert_resumes(ckpt, 0, 5, rollback_to=2)
+        for step in (6, 7, 8, 9):
+            ckpt.save(step, state(0, step)).wait("object")
+    kept = [it.step for it in tierkeep.steps(url) if it.complete and it.in_lineage]
+    assert kept == [2, 4, 6, 8, 9]
 
 
 @pytest.mark.system

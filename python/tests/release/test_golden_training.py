@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import safetensors.numpy
 from golden import training
+from golden.write_features import SKIP
 from test_golden_features import command, records, unpack
 from versions import needs
 
@@ -43,6 +44,48 @@ def test_stored_loop_with_epochs_resumes_on_its_next_batch(tmp_path: Path) -> No
     undisturbed = json.loads((tmp_path / "undisturbed.json").read_text())
     no_stop, another_seed = 0, 2
     assert training.run(training.EPOCHS, tmp_path, no_stop, another_seed) == undisturbed[7:]
+
+
+def test_stored_branch_continues_after_its_skipped_data(tmp_path):
+    run = unpack("branch", tmp_path)
+    assert "branch_of" in next(run.glob(f"{5:020}/*/rank-000000.json")).read_text()
+    assert "parent" in command("inspect", run)
+    batches = [rows for _, rows in json.loads((tmp_path / "undisturbed.json").read_text())]
+    resumed = training.run_branch(tmp_path, "run", 11, 2, SKIP)
+    assert resumed == [[step, rows] for step, rows in enumerate(batches[5 + 4 :], 6)]
+
+
+def test_stored_state_that_no_state_dict_has_resumes(tmp_path):
+    manifest = next(unpack("omitted", tmp_path).glob("0*/*/rank-000000.json")).read_text()
+    for key in ("switched", "groups", "tierkeep_inner", "tierkeep_params", "tierkeep_pruned"):
+        assert key in manifest
+    undisturbed = json.loads((tmp_path / "undisturbed.json").read_text())
+    assert training.run(training.OMITTED, tmp_path, 6) == undisturbed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "script"),
+    [
+        pytest.param("lightning", training.LIGHTNING, marks=needs("lightning", "2.6", "its state")),
+        ("accelerate", training.ACCELERATE),
+    ],
+    ids=["lightning", "accelerate"],
+)
+def test_stored_job_of_a_framework_resumes_on_its_next_batch(tmp_path, name, script):
+    manifest = next(unpack(name, tmp_path).glob("0*/*/rank-000000.json")).read_text()
+    assert "tierkeep_per_rank" in manifest
+    assert ("tierkeep_omitted" in manifest) == (name == "lightning")
+    undisturbed = json.loads((tmp_path / "undisturbed.json").read_text())
+    no_stop, another_seed = 0, 2
+    assert training.run(script, tmp_path, no_stop, another_seed) == undisturbed[7:]
+
+
+def test_stored_generation_settings_of_the_base_model_are_exported(tmp_path):
+    run = unpack("generation", tmp_path)
+    assert "source_files" in next(run.glob("0*/*/rank-000000.json")).read_text()
+    command("export", run, "--to", f"{tmp_path}/model/")
+    assert json.loads((tmp_path / "model/generation_config.json").read_text())["num_beams"] == 3
 
 
 def test_stored_subclass_in_a_sharded_tensor_resumes(tmp_path: Path) -> None:
