@@ -44,6 +44,9 @@ INTENDED: dict[str, dict[str, str]] = {
     "run-lightning": {
         "start ?: file *.ckpt: -rw-rw-r-- * -> -rw-rw-r-- *": "a file names its run",
     },
+    "guide-failures": {
+        "start ?: disk steps of ckpt/hang: 9 10 -> 1 10": "the default schedule is automatic",
+    },
     "stopped-loop": {
         "start 2: disk steps of ckpt/demo: 90 100 -> 90 100 100": (
             "a second save of a step replaces the first"
