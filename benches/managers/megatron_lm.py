@@ -1,4 +1,7 @@
-"""Measures a save and a resume of Megatron-LM on one CPU rank. ../README.md has the method.
+"""Measures a save and a resume of Megatron-LM on one CPU rank.
+
+It runs the real trainer, in the environment that `make test-pretraining` installs. A resume counts
+Megatron's whole load, and the opening of the run.
 
 It starts itself in build/tools/megatron for each job.
 """

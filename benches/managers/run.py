@@ -1,6 +1,8 @@
 """torchtitan's and Orbax's managers on two nodes, with and without tierkeep beside them.
 
-Needs root, 16 GB of free memory and a quiet machine. benches/README.md has the method.
+Two nodes have one core and 1 GB of state each. tierkeep's step goes to RAM and to the other node,
+and the framework's asynchronous save to disk. Training is a matrix product. A resume counts from
+the creation of the manager in a new process. Needs root, 16 GB of free memory and a quiet machine.
 """
 
 from __future__ import annotations
