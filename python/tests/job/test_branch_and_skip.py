@@ -366,6 +366,16 @@ def test_branch_goes_back_to_its_beginning_while_its_parent_has_that(run, caplog
     assert counted(run.with_name("branch"), 6, back="2:Skip=3") == [0, 1, 5, 6, 7, 8]
 
 
+@pytest.mark.parametrize("steps", [(None, 2), (2, None)])
+def test_branch_goes_back_once_with_and_without_its_resume_step(run, steps):
+    counted(run, 2)
+    for total, step in zip((4, 5), steps, strict=True):
+        path = run.with_name("branch")
+        seen = counted(path, total, back="2:skip=1", resume_from=run, resume_step=step)
+    assert seen == [0, 1, 3, 4, 5]
+    assert all(one.in_lineage for one in tierkeep.steps(path)), "the second start has gone back"
+
+
 def test_branch_onto_another_history_is_refused(run):
     branch, other = run.with_name("branch"), run.with_name("other")
     counted(run, 6), counted(other, 2), counted(branch, 4, resume_from=run, resume_step=2)

@@ -496,6 +496,9 @@ class Restorer:
         if found is None and self.branch is not None:
             self._lacks_source = True
             found = self.branch.find(read_only=False)
+            if rollback_to is not None and rollback_to.step == found.step:
+                # A later start may have the same request with `resume_step`.
+                self.script.record_rollbacks([str(rollback_to.for_branch())])
         self._resume_from(found)
         self.skipped_steps = self._steps_to_skip(rollback_to) if self.goes_back else 0
         self.owes_first_step = self.is_parent(found) or self.skipped_steps > 0
@@ -509,8 +512,7 @@ class Restorer:
         """
         if request.step not in (0, self._resume_step):
             return request
-        if request.step:
-            request = request._replace(step=0, label=str(request), given=request)
+        request = request.for_branch()
         try:
             branch.find(read_only=True)
         except CheckpointNotFoundError:

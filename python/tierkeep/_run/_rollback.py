@@ -28,6 +28,10 @@ class Rollback(NamedTuple):
     def __str__(self) -> str:
         return f"{self.step}:{self.label}" if self.label else str(self.step)
 
+    def for_branch(self) -> Rollback:
+        """The request that starts a branch over, if this one names the branch's first step."""
+        return self._replace(step=0, label=str(self), given=self) if self.step else self
+
 
 def parse(given: int | str | None, *, can_skip: bool = False) -> Rollback | None:
     """Checks the argument `rollback_to`. `can_skip`: the caller follows the job's data."""
