@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import logging
 import pickle
@@ -12,7 +13,7 @@ from typing import Any
 
 import pytest
 import torch
-from polling import until_idle
+from polling import until, until_idle
 from threads import until_blocked, until_missing
 
 import tierkeep
@@ -285,6 +286,27 @@ def test_failed_save_is_logged_counted_and_raised_by_wait(
         ckpt._saves.newest = None  # The end is not what is tested here.
     errors_logged = [r for r in caplog.records if r.levelno == logging.ERROR]
     assert any("step 1 was not saved" in r.getMessage() for r in errors_logged)
+
+
+@pytest.mark.parametrize("has_disk", [False, True])
+def test_failed_uploads_count_towards_max_failures(tmp_path, ram, has_disk):
+    (bucket := tmp_path / "bucket").mkdir()
+    state = {"x": torch.zeros(1)}
+    options = {"disk": tmp_path if has_disk else None, "max_failures": 2}
+    with tierkeep.Checkpointer(f"file://{bucket}/run", **options) as ckpt:
+        ckpt.restore(state)
+        for step in range(1, 5):
+            if step == 2:  # This resets the count.
+                ckpt.save(step, state).wait("object", 60)
+                continue
+            (bucket / "run" / f"{step:020}").write_text("in the way of the step's folder")
+            ckpt.save(step, state)
+            error = f"step {step} did not reach the bucket"
+            until(lambda error=error: error in str(ckpt.last_error), error, within=20)
+        with pytest.raises(tierkeep.TierkeepError, match=error):
+            ckpt.save(5, state)
+        with contextlib.suppress(tierkeep.TierkeepError):  # The end is not what is tested here.
+            ckpt.close(0)
 
 
 def test_clean_close_raises_if_the_last_save_failed(run: Path) -> None:

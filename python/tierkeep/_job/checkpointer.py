@@ -48,7 +48,7 @@ from tierkeep._run._events import Callback
 from tierkeep._run._policy import Policy
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._saver import Saver
-from tierkeep._run._saves import Saves, disk_failures
+from tierkeep._run._saves import Saves, storage_failures
 from tierkeep._run._schedule import Schedule
 from tierkeep._run._session import FENCE_SECONDS, Session
 from tierkeep._state._script import has_room_for_record
@@ -407,7 +407,7 @@ class Checkpointer:
         self._saver = Saver(*parts, self._publisher)
         self._closer = Closer(*parts, self._saver)
         self._parts = Parts(*parts, self._saver, self._closer)
-        session.callbacks.append(disk_failures(weakref.ref(self._saves)))
+        session.callbacks.append(storage_failures(weakref.ref(self._saves)))
         _atexit.remember(self, session, self._closer)
 
     # -- properties --------------------------------------------------------------------------

@@ -96,7 +96,7 @@ class Saver:
         again. It is also likely to do so after an evaluation or its last step, unless it knows of
         the copy and has called `guard`. No later save could make up for a kept step.
         """
-        has_failed = isinstance(self.saves.last_error, InvalidError)
+        has_failed = isinstance(self.saves.copy_error, InvalidError)
         may_fail = is_routine or not self.guarded.is_automatic
         return self._policy.capture == "overlap" and may_fail and not has_failed
 

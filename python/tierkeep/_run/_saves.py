@@ -34,20 +34,20 @@ class Saves:
         self._accepts_skips = accepts_skips
         self._open: list[_Open] = []
         self._lock = threading.Lock()
-        self._in_ram = 0
-        self._on_disk = 0
+        #: The failures in a row, by tier.
+        self._failures = {"ram": 0, "disk": 0, "object": 0}
         self._saved_step = self.resumed_step = 0
         self.resumed_metrics: dict[str, float] = {}
         self.newest: Save | None = None
         self._newest_watch: Watch | None = None
         self.last_error: TierkeepError | None = None
+        #: Of the last save that did not reach RAM.
+        self.copy_error: TierkeepError | None = None
 
     @property
     def failures(self) -> int:
-        """Failures in a row: of saves that did not reach RAM, or of steps that did not reach
-        disk, whichever are more.
-        """
-        return max(self._in_ram, self._on_disk)
+        """The failures in a row, in the tier that has the most."""
+        return max(self._failures.values())
 
     def is_expected(self, save: Save) -> bool:
         """False if `busy="skip"` has skipped the save. No script has asked for an outage."""
@@ -82,26 +82,28 @@ class Saves:
     def _is_over(self, one: _Open) -> bool:
         now = one.save.progress()
         if now.error is not None and not now.ram:
-            self._in_ram += 1
-            self.last_error = failure(one.save, "ram")
+            self._failures["ram"] += 1
+            self.last_error = self.copy_error = failure(one.save, "ram")
             return True
         if now.ram and not one.in_ram:
             one.in_ram = True
-            self._in_ram = 0
+            self._failures["ram"] = 0
         if now.disk:
-            self._on_disk = 0
+            self._failures["disk"] = 0
+        if now.object:
+            self._failures["object"] = 0
         if not one.is_outdated and (now.ram or (now.done and not now.skipped)):
             self._saved_step = max(self._saved_step, now.step)
         return now.done
 
-    def disk_failed(self, step: int | None, text: str) -> None:
-        """Counts a step that failed on its way to disk. An event calls this, because
-        nobody may wait for the save.
+    def count_failure(self, tier: str, step: int | None, text: str) -> None:
+        """Counts a step that failed on its way to the disk or the bucket. An event calls this,
+        because nobody may wait for the save.
         """
         found = [one.save for one in self._open if one.save.step == step]
-        error = failure(found[-1], "disk") if found else None
+        error = failure(found[-1], tier) if found else None
         self.last_error = error or UnavailableError(text)
-        self._on_disk += 1
+        self._failures[tier] += 1
 
     def wait_all(self, level: str, timeout_s: float) -> None:
         """Waits until the newest save has reached `level` and all older ones are done."""
@@ -176,14 +178,15 @@ def failure(save: Save, level: str) -> TierkeepError | None:
     return None
 
 
-def disk_failures(saves: weakref.ref[Saves]) -> Callback:
-    """A callback for events that counts steps that failed on their way to disk. It holds no
-    reference that would keep `saves` alive.
+def storage_failures(saves: weakref.ref[Saves]) -> Callback:
+    """A callback for events that counts steps that failed on their way to the disk or the bucket.
+    It holds no reference that would keep `saves` alive.
     """
+    tiers = {"disk_failed": "disk", "incomplete": "disk", "object_failed": "object"}
 
     def on_event(event: Event) -> None:
         kept = saves()
-        if kept is not None and event.kind in ("disk_failed", "incomplete"):
-            kept.disk_failed(event.step, event.text)
+        if kept is not None and event.kind in tiers:
+            kept.count_failure(tiers[event.kind], event.step, event.text)
 
     return on_event
