@@ -267,7 +267,7 @@ def test_client_without_a_valid_token_is_rejected(node: Node) -> None:
     head, body, _ = cluster.token("team-a", "trainer").split(".")
     signed = cluster.token("team-b", "trainer").split(".")[2]
     for token, output in [
-        ("", "neither root nor this user"),
+        ("", "mount the volume with the service account's token"),
         ("nonsense", "valid service account token"),
         (past, "the token has expired"),
         (vault, 'audience is "tierkeep"'),

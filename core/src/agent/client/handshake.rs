@@ -81,7 +81,7 @@ pub(super) fn check_host_of(socket: &UnixStream, path: &Path, has_token: bool) -
     let hint = if has_token {
         format!("; other users may write to {}", dir.display())
     } else {
-        String::new()
+        ". In a Kubernetes pod, mount the volume with the service account's token too".into()
     };
     Err(Error::invalid(format!(
         "user {uid} runs the agent at {}, and is neither root nor this user, so tierkeep does not \
