@@ -25,7 +25,7 @@ class _Skipped:
         self.is_skipped_by_outage = not fails
 
     def progress(self) -> Any:
-        now = SimpleNamespace(step=self.step, ram=False, disk=False, done=True)
+        now = SimpleNamespace(step=self.step, ram=False, disk=False, object=False, done=True)
         now.skipped = WHY if self.is_skipped_by_outage else None
         now.error = None if self.is_skipped_by_outage else WHY
         return now
