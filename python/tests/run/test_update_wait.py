@@ -12,6 +12,7 @@ import torch
 
 import tierkeep
 from tierkeep._run import _schedule
+from tierkeep._state.torch import _gradients
 
 
 def warnings(caplog):
@@ -94,6 +95,20 @@ def test_wait_ends_after_its_time(run, caplog, monkeypatch):
     assert saved_steps(run, Job(), 8, every=2) == [2, 4, 6, 8]
     (text,) = warnings(caplog)
     assert "step 6 was saved between a backward pass and optimizer.step()" in text
+
+
+def test_only_a_few_saves_read_gradients_that_no_update_uses(run, monkeypatch):
+    reads = []
+    monkeypatch.setattr(_gradients, "_is_finite", lambda one: reads.append(one) or True)
+    model = torch.nn.Linear(2, 1, bias=False)
+    state = {"model": model, "optimizer": torch.optim.SGD(model.parameters(), 0.01)}
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore(state)
+        for step in range(1, 11):
+            model(torch.ones(2)).backward()
+            model.weight.data -= model.weight.grad  # An update that bypasses `optimizer.step`.
+            ckpt.save(step, state)
+    assert len(reads) == _gradients._READS_MAX
 
 
 def test_gradients_left_by_the_other_network_delay_nothing(run, caplog):

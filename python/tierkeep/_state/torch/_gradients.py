@@ -25,7 +25,7 @@ from tierkeep._state.torch._hooks import add_hook, uncompiled
 
 logger = logging.getLogger("tierkeep")
 
-#: How often a save may read gradients without finding a reason to warn.
+#: How many saves may read all gradients.
 _READS_MAX = 3
 
 
@@ -186,10 +186,9 @@ class Gradients:
         """For a script that may clear its gradients in place, which an update cannot notice."""
         if len(self._optimizers) > 1 or self._reads >= _READS_MAX:
             return False
+        self._reads += 1
         gradients = [one.grad for one in _params(optimizer) if one.grad is not None]
-        is_used = any(map(_has_values, gradients)) and all(map(_is_finite, gradients))
-        self._reads += not is_used
-        return is_used
+        return any(map(_has_values, gradients)) and all(map(_is_finite, gradients))
 
 
 def _params(optimizer: Any) -> Iterator[Any]:
