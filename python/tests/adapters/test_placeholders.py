@@ -156,12 +156,12 @@ def test_deepspeed_latest_loads_after_the_machine_is_lost(machine: Machine) -> N
 def test_dcp_run_loads_after_the_machine_is_lost(machine: Machine) -> None:
     def saved(step: int) -> None:
         writer = StorageWriter(f"{machine.url}/step-{step}", **machine.options)
-        dcp.save({"w": torch.tensor(step), **machine.ballast}, storage_writer=writer, no_dist=True)
+        dcp.save({"w": torch.tensor(step), **machine.ballast}, storage_writer=writer)
 
     saved(1)
     with machine.lost_afterwards(opened(machine)):
         saved(2)
     state = {"w": torch.tensor(0)}
     reader = StorageReader(machine.url, ram_dir=machine.options["ram_dir"])
-    dcp.load(state, storage_reader=reader, no_dist=True)
+    dcp.load(state, storage_reader=reader)
     assert state["w"] == 1

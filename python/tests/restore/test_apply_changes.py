@@ -96,6 +96,8 @@ def test_rates_equal_those_of_a_fresh_run_of_the_new_script(run, seed, caplog, c
     at = draw.randint(1, 12)
     fresh = job(lr, new)
     expected = [train(fresh) for _ in range(at + 6)]
+    if "anneal_func" in fresh["schedulers"][0].state_dict():
+        pytest.skip("this torch puts a function into the state of SWALR")
 
     start(run, job(0.1, old), at)
     # Only True notices another function of a LambdaLR.

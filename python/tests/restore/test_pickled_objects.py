@@ -249,6 +249,7 @@ def test_refused_restore_leaves_a_pickled_object_unchanged(run):
 
 def test_each_hint_names_all_types_of_the_state(run, caplog, monkeypatch):
     state = [Box(rng=np.random.default_rng(), add=np.add), Slots(fractions.Fraction(1, 2))]
+    _pickles._checked.cache_clear()  # It has the names in the pickles of earlier tests.
     allowed = hint(run, state)
     _pickles._checked.cache_clear()
     with tierkeep.Checkpointer(run, allow_pickle=[Box, Slots]) as ckpt:

@@ -112,6 +112,7 @@ def convert(model, conversion):
     if conversion == "float8":
         config = float8.Float8LinearConfig(enable_fsdp_float8_all_gather=True, emulate=True)
         float8.convert_to_float8_training(model, config=config)
+        torch.serialization.add_safe_globals([type(model[0].weight)])  # For DCP's files.
     elif conversion == "mx":
         from torchao.prototype.moe_training import config, tensor
 
