@@ -353,6 +353,7 @@ def test_schedule_holds_without_a_warning(root, tmp_path, monkeypatch, caplog, n
     assert not [record for record in caplog.records if record.name == "tierkeep"]
 
 
+@needs("orbax-checkpoint", "0.11.24", "saves that replace the directory of a lost step")
 def test_manager_resumes_from_the_uploaded_step_after_its_machine_is_lost(root, tmp_path, ram):
     def on_machine(name: str, place: Path = root) -> Any:
         handler = Handler(
