@@ -24,13 +24,37 @@ impl Columns {
     }
 }
 
-/// The sum of `rows`, each of which has a factor in `of_rows`. Words are signed and little-endian.
+/// What `bytes` add to the two sums of a tensor of `len` bytes, in which they begin at byte `at`. The first
+/// sum is that of the complete rows, whose words are signed and little-endian. The second is that of the
+/// remaining bytes, each of which counts as a row of its own.
+///
+/// # Panics
+/// If `of_rows` is too short for the tensor.
 #[must_use]
-pub fn sum(rows: &[[u8; ROW_BYTES]], of_rows: &[u64], columns: &Columns) -> u64 {
-    let products = rows.iter().zip(of_rows);
-    products
-        .map(|(row, factor)| of_row(row, columns).wrapping_mul(*factor))
-        .fold(0, u64::wrapping_add)
+pub fn sums(bytes: &[u8], at: usize, len: usize, of_rows: &[u64], columns: &Columns) -> [u64; 2] {
+    let rows_end = len - len % ROW_BYTES;
+    let (mut words, rest) = bytes.split_at(rows_end.saturating_sub(at).min(bytes.len()));
+    let factors = &of_rows[at.saturating_sub(rows_end)..][..rest.len()];
+    let products = rest.iter().zip(factors).map(|(byte, it)| it.wrapping_mul(u64::from(*byte)));
+    let mut sums = [0, products.fold(0, u64::wrapping_add)];
+    let mut at = at;
+    while !words.is_empty() {
+        let within = at % ROW_BYTES;
+        let (part, after) = words.split_at(words.len().min(ROW_BYTES - within));
+        let sum = match part.try_into() {
+            Ok(row) => of_row(row, columns),
+            Err(_) => {
+                // Each byte adds its own term, so a part counts as a row whose other bytes are zero.
+                let mut row = [0; ROW_BYTES];
+                row[within..][..part.len()].copy_from_slice(part);
+                of_row(&row, columns)
+            }
+        };
+        sums[0] = sum.wrapping_mul(of_rows[at / ROW_BYTES]).wrapping_add(sums[0]);
+        at += part.len();
+        words = after;
+    }
+    sums
 }
 
 fn of_row(row: &[u8; ROW_BYTES], columns: &Columns) -> u64 {
@@ -103,5 +127,19 @@ mod tests {
         let expected = products.fold(0, u64::wrapping_add);
         assert_eq!(portable(&row, &Columns::new(&factors)), expected);
         assert_eq!(of_row(&row, &Columns::new(&factors)), expected);
+    }
+
+    #[test]
+    fn sums_of_two_parts_add_up_to_those_of_the_tensor() {
+        let bytes = crate::pattern(2 * ROW_BYTES + 77, 3);
+        let factors: [u64; COLUMNS] =
+            std::array::from_fn(|at| (at as u64 + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
+        let columns = Columns::new(&factors);
+        let of = |from, to| sums(&bytes[from..to], from, bytes.len(), &factors, &columns);
+        for cut in (0..bytes.len()).step_by(37) {
+            let parts = [of(0, cut), of(cut, bytes.len())];
+            let added = [0, 1].map(|sum| parts[0][sum].wrapping_add(parts[1][sum]));
+            assert_eq!(added, of(0, bytes.len()), "cut at {cut}");
+        }
     }
 }

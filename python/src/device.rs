@@ -1,21 +1,17 @@
-//! Copies tensors of a CUDA device into a slot: passes the core's calls on to
-//! `tierkeep._state.device._cuda.Stager`, which uses PyTorch.
+//! Copies tensors of a device into a slot: passes the core's calls on to `tierkeep._device.Devices`, which
+//! uses PyTorch or JAX.
 //!
 //! # Invariants
 //!
 //! - This code takes the GIL while the core may hold locks. So no code calls the core while it holds the
 //!   GIL, except for calls that take no lock of `SlotPool` or `Persister`.
 
-use std::{
-    hash::{DefaultHasher, Hash, Hasher},
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use pyo3::{
     exceptions::{PyException, PyKeyboardInterrupt},
-    ffi, intern,
+    ffi,
     prelude::*,
-    types::PyList,
 };
 use tierkeep::{
     Error, Result,
@@ -27,7 +23,7 @@ use tierkeep::{
 /// Registers slots with CUDA, so that the device can write into them.
 #[derive(Debug)]
 pub(crate) struct Pins {
-    pub(crate) stager: Py<PyAny>,
+    pub(crate) devices: Py<PyAny>,
     /// A device of this process by its name in PyTorch, as in `cuda:0`.
     pub(crate) device: String,
 }
@@ -35,15 +31,15 @@ pub(crate) struct Pins {
 impl Pin for Pins {
     fn pin(&self, start: usize, len: usize) -> bool {
         let pinned = Python::try_attach(|py| {
-            let stager = self.stager.bind(py);
-            let pin = || stager.call_method1("pin", (&self.device, start, len))?.extract();
+            let devices = self.devices.bind(py);
+            let pin = || devices.call_method1("pin", (&self.device, start, len))?.extract();
             pin().unwrap_or_else(|e: PyErr| {
                 if e.is_instance_of::<PyKeyboardInterrupt>(py) {
                     // Set the signal again, so that the next check for signals raises it.
                     // SAFETY: it sets a flag.
                     unsafe { ffi::PyErr_SetInterrupt() };
                 } else {
-                    e.write_unraisable(py, Some(stager));
+                    e.write_unraisable(py, Some(devices));
                 }
                 true // The slot may be registered. If it is, `unpin` undoes that.
             })
@@ -54,10 +50,10 @@ impl Pin for Pins {
     fn unpin(&self, start: usize) -> bool {
         // Without an interpreter the process is exiting, which ends CUDA too.
         let unpinned = Python::try_attach(|py| {
-            let stager = self.stager.bind(py);
-            let unpin = || stager.call_method1("unpin", (&self.device, start))?.extract();
+            let devices = self.devices.bind(py);
+            let unpin = || devices.call_method1("unpin", (&self.device, start))?.extract();
             unpin().unwrap_or_else(|e: PyErr| {
-                e.write_unraisable(py, Some(stager));
+                e.write_unraisable(py, Some(devices));
                 false
             })
         });
@@ -71,10 +67,10 @@ impl Pin for Pins {
     fn truncate(&self, start: usize, len: usize) {
         Python::try_attach(|py| {
             // This runs no Python code, so that an exception of a signal handler cannot lose the report.
-            let stager = self.stager.bind(py);
-            let list = stager.getattr("truncations");
+            let devices = self.devices.bind(py);
+            let list = devices.getattr("truncations");
             if let Err(e) = list.and_then(|list| list.call_method1("append", ((start, len),))) {
-                e.write_unraisable(py, Some(stager));
+                e.write_unraisable(py, Some(devices));
             }
         });
     }
@@ -82,9 +78,11 @@ impl Pin for Pins {
 
 /// The tensors of one save that are on a device.
 pub(crate) struct DeviceTensors {
-    pub(crate) stager: Py<PyAny>,
+    pub(crate) devices: Py<PyAny>,
     pub(crate) tensors: Vec<OnDevice>,
     pub(crate) interrupt: InterruptSlot,
+    /// For a second save of a step: whether they differ from those of the first.
+    pub(crate) has_changed: bool,
 }
 
 /// One tensor on a device.
@@ -95,21 +93,9 @@ pub(crate) struct OnDevice {
     pub(crate) late: bool,
 }
 
-/// A number that changes when one of the tensors is written to or replaced.
-pub(crate) fn version_of(py: Python<'_>, tensors: &[OnDevice]) -> Option<u64> {
-    let mut all = DefaultHasher::new();
-    for tensor in tensors {
-        let tensor = tensor.tensor.bind(py);
-        let version: u64 = tensor.getattr(intern!(py, "_version")).ok()?.extract().ok()?;
-        let start: u64 = tensor.call_method0(intern!(py, "data_ptr")).ok()?.extract().ok()?;
-        (version, start).hash(&mut all);
-    }
-    Some(all.finish())
-}
-
 impl DeviceCopier for DeviceTensors {
-    fn version(&self) -> Option<u64> {
-        Python::try_attach(|py| version_of(py, &self.tensors))?
+    fn has_changed(&self) -> bool {
+        self.has_changed
     }
 
     fn begin(
@@ -118,7 +104,7 @@ impl DeviceCopier for DeviceTensors {
         len: usize,
         places: &[Placement],
     ) -> Result<Box<dyn PendingCopy>> {
-        let Self { stager, tensors, interrupt } = *self;
+        let Self { devices, tensors, interrupt, .. } = *self;
         let begin = |py: Python<'_>| {
             let mut rows = Vec::with_capacity(places.len());
             for place in places {
@@ -128,27 +114,30 @@ impl DeviceCopier for DeviceTensors {
                 })?;
                 rows.push((row.tensor.bind(py), place.offset, place.len, row.late));
             }
-            let rows = PyList::new(py, rows)?;
-            Ok(stager.bind(py).call_method1("bring", (slot, len, rows))?.unbind())
+            let all: Vec<_> = tensors.iter().map(|it| it.tensor.bind(py)).collect();
+            Ok(devices
+                .bind(py)
+                .call_method1("download", (interrupt.step, all, slot, len, rows))?
+                .unbind())
         };
-        let landing = interrupt.attached(begin)?;
-        Ok(Box::new(PythonCopy { landing, interrupt }))
+        let download = interrupt.attached(begin)?;
+        Ok(Box::new(PythonCopy { download, interrupt }))
     }
 }
 
 struct PythonCopy {
-    landing: Py<PyAny>,
+    download: Py<PyAny>,
     interrupt: InterruptSlot,
 }
 
 impl PendingCopy for PythonCopy {
     fn wait(&mut self, upto: usize) -> Result<()> {
-        let wait = |py: Python<'_>| self.landing.bind(py).call_method1("wait", (upto,)).map(drop);
+        let wait = |py: Python<'_>| self.download.bind(py).call_method1("wait", (upto,)).map(drop);
         self.interrupt.attached(wait)
     }
 
     fn changed(&mut self) -> Result<Option<usize>> {
-        self.interrupt.attached(|py| self.landing.bind(py).call_method0("changed")?.extract())
+        self.interrupt.attached(|py| self.download.bind(py).call_method0("changed")?.extract())
     }
 }
 

@@ -20,7 +20,7 @@ use tierkeep::{
     },
     state::{
         Memory,
-        copy::Memory as CopyMemory,
+        copy::{Factors, Memory as CopyMemory},
         packed,
         region::{Region, name_of_all, path_of},
         strided::Address,
@@ -29,7 +29,9 @@ use tierkeep::{
 };
 
 use crate::{
+    cuda::Gpu,
     errors::{Raise, invalid},
+    sums::{factors_for, total},
     tree::{Form, form_of},
     untree::{Unpacked, marked, unpack},
     wait,
@@ -79,6 +81,42 @@ impl Found {
 enum Key {
     Unsharded(String),
     Part(String, Vec<u64>, Vec<u64>, Vec<u64>, Option<u32>),
+}
+
+/// The tensors that a turn sends to a GPU: `tierkeep._device.upload.Turn`.
+struct Upload {
+    tensors: Vec<Wanted>,
+    gpu: Gpu,
+    factors: Factors,
+}
+
+impl Upload {
+    fn of(turn: &Bound<'_, PyAny>) -> PyResult<Option<Self>> {
+        let py = turn.py();
+        let Some(gpu) = turn.getattr_opt("gpu")? else { return Ok(None) };
+        let mut tensors = Vec::new();
+        let mut sizes = Vec::new();
+        for (key, target) in turn.getattr("uploads")?.extract::<Vec<(Key, Bound<'_, PyAny>)>>()? {
+            let form = form_of(&target)?.map_err(|why| invalid(py, why))?;
+            if form.device.is_none() || !matches!(form.memory, Memory::Contiguous(_)) {
+                return Err(invalid(py, "only a contiguous tensor on a GPU can be uploaded to"));
+            }
+            sizes.push(form.bytes as usize);
+            tensors.push(match key {
+                Key::Unsharded(name) => {
+                    let shape = form.shape.clone();
+                    let offset = vec![0; shape.len()];
+                    wanted(form, (name, shape), offset, None)
+                }
+                Key::Part(name, shape, offset, _, rank) => {
+                    wanted(form, (name, shape), offset, rank)
+                }
+            });
+        }
+        let factors = factors_for(sizes.into_iter(), &turn.getattr("factors")?)?;
+        // SAFETY: only that class has turns with this attribute.
+        Ok(Some(Self { tensors, gpu: unsafe { Gpu::of(&gpu) }?, factors }))
+    }
 }
 
 #[pymethods]
@@ -191,7 +229,7 @@ impl Found {
     /// Copies tensors, or boxes of them, into torch tensors or numpy arrays. Each item of `turns` is a
     /// list of (key, target). A target has the type and shape of what it receives, is on the CPU, and
     /// shares no memory with other targets of the same turn. All targets of a turn are filled before the
-    /// next turn is requested. Returns the tier that most bytes came from, and a sentence for each
+    /// next turn is requested. A turn may also have an [`Upload`], and then gets its `sums`. Returns the tier that most bytes came from, and a sentence for each
     /// damaged copy.
     #[pyo3(signature = (turns, threads = None))]
     fn read(
@@ -203,10 +241,12 @@ impl Found {
         let table: HashMap<_, _> = self.core.tensors().map(|t| (t.name.as_str(), t)).collect();
         let mut reading = ShardRestore::of(self.core.clone());
         for turn in turns.try_iter()? {
-            let targets: Vec<(Key, Bound<'_, PyAny>)> = turn?.extract()?;
+            let turn = turn?;
+            let upload = Upload::of(&turn)?;
+            let targets: Vec<(Key, Bound<'_, PyAny>)> = turn.extract()?;
             let mut restorable = HashMap::with_capacity(targets.len());
             let mut parts = Vec::new();
-            let mut owners = Vec::with_capacity(targets.len());
+            let mut owners = vec![turn.clone().unbind()];
             for (key, target) in targets {
                 match key {
                     Key::Unsharded(name) => {
@@ -229,17 +269,26 @@ impl Found {
                 }
                 owners.push(target.unbind());
             }
-            reading = wait::apart(py, move || {
-                // SAFETY: `place_in` has checked each target: its memory has the tensor's size and is
-                // writable. `owners` keeps it alive. `_restore.py` passes each memory once, and the
+            let sums;
+            (reading, sums) = wait::apart(py, move || {
+                // SAFETY: `place_in` and `Upload::of` have checked each target: its memory has the tensor's
+                // size and is writable. `owners` keeps it alive. `_restore` passes each memory once, and the
                 // caller of `restore` does not access the state until it returns.
                 let filled = unsafe {
-                    let filled = reading.fill(&restorable, threads);
-                    filled.and_then(|()| reading.fill_parts(&parts, threads))
+                    let sums = match &upload {
+                        Some(Upload { tensors, gpu, factors }) => {
+                            reading.upload(tensors, (gpu, factors), &restorable, threads).map(Some)
+                        }
+                        None => reading.fill(&restorable, threads).map(|()| None),
+                    };
+                    sums.and_then(|sums| reading.fill_parts(&parts, threads).map(|()| sums))
                 };
                 drop(owners);
-                filled.map(|()| reading)
+                filled.map(|sums| (reading, sums))
             })?;
+            if let Some(sums) = sums {
+                turn.setattr("sums", sums.into_iter().map(total).collect::<Vec<_>>())?;
+            }
         }
         let report = wait::apart(py, move || Ok(reading.finish()))?;
         let mut damaged = self.packed.get().map(|(_, damaged)| damaged.clone()).unwrap_or_default();

@@ -39,14 +39,13 @@ use tierkeep::{
 };
 
 use crate::{
-    device::{DeviceTensors, InterruptSlot, Pins, version_of},
+    device::{DeviceTensors, InterruptSlot, Pins},
     errors::{Raise, invalid},
     events::Events,
     found::Found,
     guard::Owned,
     log,
     reader::Reader,
-    sample::sample_to_host,
     save::{Save, check_pid},
     settings::{configured, in_force},
     tree::{Cache, Job, WalkOptions, Walked, walk},
@@ -68,7 +67,7 @@ pub(crate) struct Handle {
     cache: Mutex<Cache>,
     allow_pickle: HashSet<String>,
     /// `tierkeep._state.device._cuda.Stager`.
-    stager: Py<PyAny>,
+    devices: Py<PyAny>,
     /// Set once a save has met a tensor on a device. From then on slots are registered with CUDA.
     pins: OnceLock<()>,
     /// True after a call of `close`, which has its own timeout.
@@ -158,8 +157,8 @@ impl Handle {
             && self.pins.get().is_none()
         {
             let device = first.tensor.bind(py).getattr(intern!(py, "device"))?.str()?.to_string();
-            let stager = self.stager.clone_ref(py);
-            self.core.pin_with(Arc::new(Pins { stager, device }));
+            let devices = self.devices.clone_ref(py);
+            self.core.pin_with(Arc::new(Pins { devices, device }));
             let _ = self.pins.set(());
         }
         Ok(walked)
@@ -177,14 +176,14 @@ impl Handle {
 
 #[pymethods]
 impl Handle {
-    /// Opens a rank of the run at `destination`. `stager` copies tensors from devices to the host.
+    /// Opens a rank of the run at `destination`. `devices` copies tensors from devices to the host.
     #[new]
     fn open(
         py: Python<'_>,
         destination: PathBuf,
         settings: &Bound<'_, PyDict>,
         allow_pickle: HashSet<String>,
-        stager: Py<PyAny>,
+        devices: Py<PyAny>,
     ) -> PyResult<Self> {
         let (config, agent) = configured(&destination, settings)?;
         let core = wait::apart(py, move || Checkpointer::find(config, agent.as_deref()))?;
@@ -193,7 +192,7 @@ impl Handle {
             core: ManuallyDrop::new(core),
             cache: Mutex::default(),
             allow_pickle,
-            stager,
+            devices,
             pins: OnceLock::new(),
             closing: AtomicBool::new(false),
             pid: std::process::id(),
@@ -350,9 +349,9 @@ impl Handle {
         let (metrics, tags) = meta;
         let raised: Arc<Mutex<Option<PyErr>>> = Arc::default();
         let interrupt = InterruptSlot { step, raised: raised.clone() };
-        let stager = self.stager.clone_ref(py);
+        let devices = self.devices.clone_ref(py);
         let bring = (!on_device.is_empty()).then(|| {
-            Box::new(DeviceTensors { stager, tensors: on_device, interrupt })
+            Box::new(DeviceTensors { devices, tensors: on_device, interrupt, has_changed: false })
                 as Box<dyn DeviceCopier>
         });
         let request = SaveRequest {
@@ -408,20 +407,21 @@ impl Handle {
         let py = state.py();
         self.check_pid(py)?;
         let mut walked = self.walk_to_save(state, None)?;
+        let mut has_changed = false;
         if !walked.on_device.is_empty() {
-            let saved = py.detach(|| self.core.saved_version(step));
+            let tensors: Vec<_> = walked.on_device.iter().map(|it| it.tensor.bind(py)).collect();
+            has_changed =
+                self.devices.call_method1(py, "has_changed", (step, tensors))?.extract(py)?;
+        }
+        if has_changed {
             // JAX makes new arrays also for equal values.
-            if saved.is_none() || version_of(py, &walked.on_device) != saved {
-                walked = self.walk(state, None, Purpose::Compare)?;
-            } else {
-                sample_to_host(py, &mut walked)?;
-            }
+            walked = self.walk(state, None, Purpose::Compare)?;
         }
         let Walked { tree, tensors, hold, keep, on_device, packed } = walked;
         let interrupt = InterruptSlot { step, raised: Arc::default() };
-        let stager = self.stager.clone_ref(py);
+        let devices = self.devices.clone_ref(py);
         let bring = (!on_device.is_empty()).then(|| {
-            Box::new(DeviceTensors { stager, tensors: on_device, interrupt })
+            Box::new(DeviceTensors { devices, tensors: on_device, interrupt, has_changed })
                 as Box<dyn DeviceCopier>
         });
         let request = SaveRequest {

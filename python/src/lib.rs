@@ -18,7 +18,7 @@ mod tree;
 mod untree;
 mod guard;
 mod device;
-mod sample;
+mod cuda;
 mod save;
 mod events;
 mod settings;

@@ -10,6 +10,9 @@ rules: a rank may only use its own device, and objects travel through the curren
 Registered memory is really pinned if the kernel allows it, and pinning takes time. As with torch's
 allocator, a download reads other bytes if its source was freed without `record_stream`.
 
+The driver's functions are callbacks. It runs tierkeep's own kernels from their source, which the C
+compiler builds for the host, one thread of a block after the other.
+
 Not simulated: graphs, kernels in other threads, the speed of copies.
 
 A copy of this file named `sitecustomize.py` on `PYTHONPATH` gives every process the devices.
@@ -19,18 +22,24 @@ A copy of this file named `sitecustomize.py` on `PYTHONPATH` gives every process
 from __future__ import annotations
 
 import atexit
+import bisect
 import contextlib
 import ctypes
 import functools
+import hashlib
 import mmap
 import os
 import struct
+import subprocess
+import tempfile
 import threading
 import time
+import traceback
 import types
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -42,14 +51,22 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from tierkeep._device import Devices, sums
+from tierkeep._device.cuda import driver
 from tierkeep._run import _session
-from tierkeep._state.device._cuda import Stager
-from tierkeep._state.torch import _word_sums
 
 #: Defects of asynchronous work on the last device. Blocking copies stay correct.
-FAULTS = ("lost download", "flipped bit", "short upload", "early event", "ignored wait")
+FAULTS = (
+    "lost download",
+    "flipped bit",
+    "short upload",
+    "failing upload",
+    "early event",
+    "ignored wait",
+    "wrong kernel",
+)
 #: States of a healthy machine. The first two concern the last device.
-CONDITIONS = ("full", "busy", "no pinning")
+CONDITIONS = ("full", "busy", "no pinning", "old driver")
 
 _BASE: Any = torch._C.TensorBase
 _QUEUED_KERNELS = {"cat", "clone", "fill_", "mm", "sum", "zero_"}
@@ -66,7 +83,7 @@ def _storage(tensor: Any) -> Any:
 
 
 @contextlib.contextmanager
-def _unsimulated() -> Iterator[None]:
+def unsimulated() -> Iterator[None]:
     with torch._C.DisableTorchFunction(), _disable_current_modes(), torch._C._DisableAutocast():
         yield
 
@@ -113,6 +130,184 @@ class PinnedPages:
         struct.pack_into("I", self._ring, self._received, self._count)
 
 
+#: The lanes of a warp run from the last to the first, so a shuffle finds what a later lane has left.
+_INTERPRETER = """
+#define KERNEL static
+#define __device__
+#define __align__(bytes) __attribute__((aligned(bytes)))
+typedef unsigned long long number;
+static __thread struct { unsigned x; } threadIdx, blockIdx;
+static __thread number shuffled[32][32];
+static __thread int shuffles;
+static number __shfl_down_sync(unsigned mask, number value, int distance) {
+    number* lanes = shuffled[shuffles++];
+    int lane = threadIdx.x % 32;
+    lanes[lane] = value;
+    return lane + distance < 32 ? lanes[lane + distance] : value;
+}
+static void atomicAdd(number* sum, number term) { *sum += term; }
+#include "kernels.cu"
+#define GRID for (blockIdx.x = 0; blockIdx.x < blocks; blockIdx.x++) \\
+    for (threadIdx.x = threads; shuffles = 0, threadIdx.x--;)
+void run_sums(int blocks, int threads, const struct { u64 *out, *rows, *columns, count; Tensors of; }* it) {
+    GRID sums(it->out, it->rows, it->columns, it->count, it->of);
+}
+void run_scatter(int blocks, int threads, const struct { u8* buffer; Ranges of; }* it) {
+    GRID scatter(it->buffer, it->of);
+}
+"""
+_KERNELS = Path(driver.__file__).with_name("kernels.cu")
+#: The name of each kernel by its handle, and the bytes of its arguments.
+_ARGUMENTS = {1: ("sums", [8, 8, 8, 8, 3840]), 2: ("scatter", [8, 3840])}
+_OWN_STREAM = 2
+
+
+@functools.cache
+def _interpreter() -> Any:
+    name = hashlib.sha256(_INTERPRETER.encode() + _KERNELS.read_bytes()).hexdigest()[:16]
+    built = Path(tempfile.gettempdir(), f"fake-cuda-{os.getuid()}-{name}.so")
+    if not built.exists():
+        own = built.with_suffix(f".{os.getpid()}")
+        command = [
+            "cc",
+            "-O2",
+            "-w",
+            "-shared",
+            "-fPIC",
+            f"-I{_KERNELS.parent}",
+            "-xc",
+            "-",
+            "-o",
+            own,
+        ]
+        subprocess.run(command, input=_INTERPRETER, text=True, check=True)
+        own.rename(built)
+    return ctypes.CDLL(str(built))
+
+
+def _callback(method: Callable[..., Any]) -> Any:
+    """A function of the driver as C sees it. It takes 64-bit numbers, or 32 if annotated so."""
+    kinds = [one for name, one in method.__annotations__.items() if name != "return"]
+    arguments = [ctypes.c_uint if kind == "Small" else ctypes.c_void_p for kind in kinds]
+
+    def call(*values: Any) -> int:
+        try:
+            return method(*values) or 0
+        except Exception:
+            traceback.print_exc()
+            return 999
+
+    return ctypes.CFUNCTYPE(ctypes.c_int, *arguments)(call)
+
+
+Small = int
+
+
+class Driver:
+    """What tierkeep calls of `libcuda`. A context is the number of its device plus one."""
+
+    def __init__(self, cuda: FakeCuda) -> None:
+        self.cuda = cuda
+        #: The calls that have started a kernel or a copy.
+        self.launches = 0
+        self._pinned: dict[int, int] = {}
+        self._threads: dict[int, types.SimpleNamespace] = {}
+        for name in filter(lambda name: name.startswith("cu"), vars(Driver)):
+            setattr(self, name, _callback(getattr(self, name)))
+
+    @property
+    def thread(self) -> types.SimpleNamespace:
+        """Python forgets its own thread-local values between two calls from a foreign thread."""
+        new = types.SimpleNamespace(contexts=[], mode=0)
+        return self._threads.setdefault(threading.get_ident(), new)
+
+    def cuThreadExchangeStreamCaptureMode(self, mode: int) -> None:
+        value = ctypes.c_int.from_address(mode)
+        self.thread.mode, value.value = value.value, self.thread.mode
+
+    def cuDeviceGet(self, out: int, index: Small) -> None:
+        ctypes.c_int.from_address(out).value = index
+
+    def cuDevicePrimaryCtxRetain(self, out: int, index: Small) -> None:
+        ctypes.c_void_p.from_address(out).value = self.cuda.use(index) + 1
+
+    def cuCtxPushCurrent_v2(self, context: int) -> None:
+        self.thread.contexts.append(context)
+
+    def cuCtxPopCurrent_v2(self, out: int) -> None:
+        self.thread.contexts.pop()
+
+    def cuModuleLoadData(self, out: int, code: int) -> int:
+        assert self.thread.contexts and b".entry sums" in ctypes.string_at(code)
+        return 222 * (self.cuda.fault == "old driver")
+
+    def cuModuleGetFunction(self, out: int, module: int, name: int) -> None:
+        ctypes.c_void_p.from_address(out).value = 1 + (ctypes.string_at(name) == b"scatter")
+
+    def cuMemHostRegister_v2(self, address: int, size: int, flags: Small) -> int:
+        if not self.cuda.refuses_to_pin:
+            self._pinned[address] = size
+        return int(self.cuda.refuses_to_pin)
+
+    def cuMemHostUnregister(self, address: int) -> None:
+        del self._pinned[address]
+
+    def cuMemHostGetDevicePointer_v2(self, out: int, address: int, flags: Small) -> None:
+        assert address in self._pinned
+        ctypes.c_void_p.from_address(out).value = address
+
+    def cuMemcpyHtoDAsync_v2(self, target: int, source: int, size: int, stream: int) -> int:
+        assert stream == _OWN_STREAM
+        self.launches += 1
+        self.cuda.copied["to device"] += size
+        self._own().append(lambda: ctypes.memmove(target, source, size // self._shortened()))
+        return 700 * self.cuda.has("failing upload", self.thread.contexts[-1] - 1)
+
+    def cuStreamSynchronize(self, stream: int) -> None:
+        while self._own():
+            self._own().pop(0)()
+
+    def cuLaunchKernel(
+        self,
+        kernel: int,
+        blocks: Small,
+        _y: Small,
+        _z: Small,
+        threads: Small,
+        _rows: Small,
+        _planes: Small,
+        _shared: Small,
+        stream: int,
+        arguments: int,
+        _options: int,
+    ) -> None:
+        name, sizes = _ARGUMENTS[kernel]
+        pointers = (ctypes.c_void_p * len(sizes)).from_address(arguments)
+        values = bytearray(b"".join(map(ctypes.string_at, pointers, sizes)))
+        run = getattr(_interpreter(), f"run_{name}")
+        self.launches += 1
+        if stream == _OWN_STREAM:
+            lengths = memoryview(values).cast("I")[5::4]
+            for at in range(blocks):
+                self.cuda.copied["to device"] += lengths[at]
+                lengths[at] //= self._shortened()
+            self._own().append(functools.partial(run, blocks, threads, bytes(values)))
+            return
+        # torch's allocator gives freed memory only to later kernels of the stream.
+        kept = self.cuda.storages_at(memoryview(values).cast("Q"))
+        queue = self.cuda.streams[stream - _OWN_STREAM - 1]
+        assert queue.index == self.thread.contexts[-1] - 1
+        if self.cuda.fault != "wrong kernel":
+            queue.launch(lambda _: run(blocks, threads, bytes(values)), kept)
+
+    def _own(self) -> list[Callable[[], Any]]:
+        """The queue of this thread's own stream."""
+        return vars(self.thread).setdefault("queue", [])
+
+    def _shortened(self) -> int:
+        return 1 + self.cuda.has("short upload", self.thread.contexts[-1] - 1)
+
+
 class FakeCuda:
     """The devices, and also their runtime (`torch.cuda.cudart()`)."""
 
@@ -152,6 +347,10 @@ class FakeCuda:
         self.streams: list[Stream] = []
         self._defaults = [Stream(self, index) for index in range(count)]
         self.thread = _Thread()
+        self.driver = Driver(self)
+        #: Whether some thread captures a graph, during which only relaxed threads may wait.
+        self.is_capturing = False
+        self._storages: Any = weakref.WeakValueDictionary()
 
     def index(self, device: Any = None) -> int:
         """The number of a device, in any form that torch accepts. Initialises CUDA."""
@@ -191,10 +390,26 @@ class FakeCuda:
                 if self.has("full", index):
                     raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 MiB")
                 self._devices[id(storage)] = index
+                self._storages[id(storage)] = storage
                 self._users[id(storage)] = {self.current_stream(index)}
             sizes[id(storage)] = storage.nbytes()
             weakref.finalize(storage, sizes.pop, id(storage))
             self.peak[kind] = max(self.peak[kind], self.used(kind))
+
+    def storages_at(self, addresses: Any) -> list[Any]:
+        """The device memory that contains one of these addresses."""
+        known = sorted(addresses)
+        with unsimulated():
+            return [
+                one
+                for one in list(self._storages.values())
+                if bisect.bisect_left(known, start := one.data_ptr())
+                < bisect.bisect_left(known, start + one.nbytes())
+            ]
+
+    def check_wait(self) -> None:
+        if self.is_capturing and self.driver.thread.mode != 2:
+            raise RuntimeError("CUDA error: operation not permitted when stream is capturing")
 
     def record_stream(self, tensor: Any, stream: Stream) -> None:
         self._users[id(_storage(tensor))].add(stream)
@@ -352,6 +567,7 @@ class Stream:
         self.cuda, self.index = cuda, index
         self.queue: deque[Callable[[], Any]] = deque()
         cuda.streams.append(self)
+        self.cuda_stream = _OWN_STREAM + len(cuda.streams)
 
     def launch(self, work: Callable[..., Any], *args: Any) -> None:
         self.cuda.use(self.index)
@@ -360,7 +576,7 @@ class Stream:
         self.queue.append(functools.partial(work, *args))
 
     def synchronize(self, until: Event | None = None) -> None:
-        with self.cuda.lock, _unsimulated(), torch.inference_mode():
+        with self.cuda.lock, unsimulated(), torch.inference_mode():
             while self.queue and not (until and until.has_happened):
                 self.queue.popleft()()
 
@@ -403,6 +619,7 @@ class Event:
         self.stream.launch(setattr, self, "has_happened", True)
 
     def query(self) -> bool:
+        self.stream.cuda.check_wait()
         if self._was_queried:
             self.stream.synchronize(self)
         self._was_queried = True
@@ -410,6 +627,7 @@ class Event:
 
     def synchronize(self) -> None:
         self.stream.cuda.wait_for_turn()
+        self.stream.cuda.check_wait()
         self.stream.synchronize(self)
 
 
@@ -642,27 +860,33 @@ def simulated(count: int = 1, fault: str | None = None) -> Iterator[FakeCuda]:
     cuda = FakeCuda(count, fault)
     operators = _Operators(cuda)
     # A Checkpointer may be collected later, and must not call the real driver.
-    stagers: list[Any] = []
-    of_session = {"Stager": lambda: stagers.append(Stager()) or stagers[-1]}
+    made: list[Any] = []
+    of_session = {"Devices": lambda: made.append(Devices()) or made[-1]}
     run_backward = torch.autograd._engine_run_backward
 
     def backward(*args: Any, **kwargs: Any) -> Any:
         with _Placement(operators):  # torch has left this mode, but FSDP's hooks name devices.
             return run_backward(*args, **kwargs)
 
-    others = [(_session, of_session), (torch.autograd, {"_engine_run_backward": backward})]
+    others = [
+        (driver, {"_library": lambda: cuda.driver}),
+        (_session, of_session),
+        (torch.autograd, {"_engine_run_backward": backward}),
+    ]
     with contextlib.ExitStack() as stack:
-        stack.callback(_word_sums._factors.cache_clear)  # They are on these devices.
+        for cache in (sums._factors, sums.has_kernels, driver.gpu_of):  # They are of these devices.
+            cache.cache_clear()
+            stack.callback(cache.cache_clear)
         for owner, members in [*_replacements(cuda), *others]:
             stack.enter_context(mock.patch.multiple(owner, create=True, **members))
         with operators, _Placement(operators):
             try:
                 yield cuda
             finally:
-                for stager in stagers:
-                    stager.pause_pinning()
-                    for address in list(stager._slots):
-                        stager._slots.pop(address).release()
+                for devices in made:
+                    devices.pause_pinning()
+                    for address in list(devices._slots._slots):
+                        devices._slots.unpin(address)
 
 
 if __name__ == "sitecustomize":

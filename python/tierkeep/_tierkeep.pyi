@@ -247,8 +247,8 @@ class Found:
     ) -> tuple[str, list[str]]:
         """Copies each tensor or box into the torch tensor or numpy array beside it: of its dtype
         and shape, on the CPU, sharing no memory with another of its turn. A turn is filled before
-        the next one is asked for. Returns the tier that most bytes came from, and a sentence for
-        each damaged copy.
+        the next one is asked for. A `_device.upload.Turn` also fills tensors on a GPU. Returns
+        the tier that most bytes came from, and a sentence for each damaged copy.
         """
 
 @final
@@ -347,7 +347,7 @@ class Handle:
         destination: str | os.PathLike[str],
         settings: dict[str, Any],
         allow_pickle: set[str],
-        stager: Any,
+        devices: Any,
     ) -> Self: ...
     @property
     def settings(self) -> dict[str, Any]: ...
@@ -550,7 +550,7 @@ def list_leaves(
 def sums_of_words(
     tensors: Sequence[Any], factors: Callable[[int, int, int], bytes]
 ) -> list[int | None]:
-    """See `_word_sums`. None for each tensor that is not contiguous in host memory."""
+    """See `_device.sums`. None for each tensor that is not contiguous in host memory."""
 
 def differing_tensors(shards: list[Found]) -> set[str]:
     """The paths of the tensors whose bytes differ between these shards of one checkpoint."""

@@ -9,13 +9,14 @@
 #+   make test-images
 #+                 build both images with buildah, and train in one through the other; twenty minutes, as root
 #+   make proto    update proto/src/generated after a change of a .proto file
+#+   make kernels  update kernels.ptx after a change of the CUDA kernels; needs x86-64, but no GPU
 #+   make licenses update python/THIRD-PARTY-LICENSES.txt after a change of Cargo.lock
 #+   make audit    check the crates' advisories and licences; needs micromamba or conda, and access to GitHub
 #+   make lint-workflows
 #+                 check .github/workflows with actionlint and shellcheck; needs micromamba or conda
 #+
 
-.PHONY: dist images test-images proto licenses audit lint-workflows test-packages
+.PHONY: kernels dist images test-images proto licenses audit lint-workflows test-packages
 
 # Two wheels: one for the stable ABI, and one for free-threaded Python, which need not be installed.
 # The files of a source package have a fixed date, so cargo would reuse the build of an older source.
@@ -46,6 +47,10 @@ PROTO_SUMS := proto/src/generated/SHA256SUMS
 proto:
 	$(CARGO) run --quiet --locked --package tierkeep-proto-generate --features compiler
 	sha256sum $(sort $(wildcard proto/proto/* proto/generate/*.rs proto/src/generated/*.rs)) >$(PROTO_SUMS)
+
+kernels: $(TOOLS)
+	@$(UV) pip install --quiet --python $(BIN)/python --no-deps --target build/nvrtc nvidia-cuda-nvrtc-cu11==11.8.89
+	LD_LIBRARY_PATH=build/nvrtc/nvidia/cuda_nvrtc/lib $(BIN)/python scripts/compile_kernels.py libnvrtc.so.11.2
 
 licenses: $(TOOLS)
 	@mkdir -p build

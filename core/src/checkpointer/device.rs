@@ -1,11 +1,11 @@
 //! Copies from a device straight into a slot, while the trainer or the training goes on.
 //!
 //! ```text
-//! Pin::pin (once a slot) -> Bring::begin (each save) -> Flight::land -> checksums
+//! Pin::pin (once a slot) -> DeviceCopier::begin (each save) -> PendingCopy::wait -> checksums
 //! ```
 //!
 //! This module guarantees that nobody uses a slot while a device writes to it. It does not start the
-//! copies on the device: the Python layer does (`python/tierkeep/_state/device/_cuda.py`), because only that
+//! copies on the device: the Python layer does (`python/tierkeep/_device`), because only that
 //! layer knows whose tensors they are.
 //!
 //! # Invariants
@@ -40,9 +40,9 @@ pub struct Placement {
 
 /// Starts the copies from devices for one save.
 pub trait DeviceCopier: Send {
-    /// A number that changes when somebody writes to the tensors in place. `None`: the device cannot tell.
-    fn version(&self) -> Option<u64> {
-        None
+    /// Whether the tensors differ from those in the first save of this step.
+    fn has_changed(&self) -> bool {
+        false
     }
     /// Starts the copies, on the thread that saves. `slot` is the address of the slot. Every placement lies
     /// in its first `len` bytes.

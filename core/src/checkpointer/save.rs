@@ -193,7 +193,6 @@ impl Checkpointer {
                 "the state has a tensor on a device, but no function to copy it".into(),
             ));
         }
-        save.remembered().version = bring.as_ref().and_then(|bring| bring.version());
         let begun = context.clock.monotonic();
         let len = usize::try_from(snapshot.len()).unwrap_or(usize::MAX);
         let flight = CopiesInFlight::begin(bring, lease.map(), len, snapshot.on_device())?;

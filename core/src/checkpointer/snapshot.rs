@@ -30,7 +30,7 @@ use crate::{
             checksum::{UnstoredTensor, Witness, of_chunks},
             combine_parts,
             floats::{Numbers, inspect},
-            threads_for,
+            threads_for, threads_for_device,
         },
         packed,
         strided::Address,
@@ -200,7 +200,12 @@ impl Snapshot {
     }
 
     fn threads(&self) -> usize {
-        self.threads.unwrap_or_else(|| threads_for(self.plan.len() + self.witness.bytes(true)))
+        let for_all = threads_for(self.plan.len() + self.witness.bytes(true));
+        self.threads.unwrap_or_else(|| for_all.max(threads_for_device(self.device_bytes())))
+    }
+
+    fn device_bytes(&self) -> usize {
+        self.on_device.iter().map(|place| place.len).sum()
     }
 
     fn check(&self, slot: &SlotMap) {
@@ -287,8 +292,7 @@ impl Snapshot {
     ) -> Result<CopyChecksums> {
         self.check(slot);
         // Training on the CPU needs the other cores, so use one thread. Training on a device leaves more.
-        let device_bytes = self.on_device.iter().map(|place| place.len).sum();
-        let threads = self.threads.unwrap_or_else(|| threads_for(device_bytes).div_ceil(2));
+        let threads = self.threads.unwrap_or_else(|| threads_for(self.device_bytes()).div_ceil(2));
         // SAFETY: the caller's promise.
         self.seen.extend(unsafe { self.witness.compute(false, threads) });
         // SAFETY: the caller's promise; the slot has room for the plan, and the stage has arrived.

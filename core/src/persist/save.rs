@@ -186,10 +186,6 @@ pub(crate) struct SaveSummary {
     pub(crate) meta: Meta,
     /// What the copy found in the floats. Only the newest save keeps this.
     pub(crate) floats: Option<Floats>,
-    /// The version of the tensors that lie on a device ([`DeviceCopier::version`]).
-    ///
-    /// [`DeviceCopier::version`]: crate::checkpointer::device::DeviceCopier::version
-    pub(crate) version: Option<u64>,
     /// Whether the weights have NaN or infinity.
     pub(crate) judged: Option<WeightCheck>,
 }

@@ -29,18 +29,19 @@ use super::{
     reshard::Catalog,
     shard::{READERS, ReadReport, ShardReader, read_chunk, run_on},
     sources::RestoreEnd,
+    upload::{Sender, ShardUpload, Upload},
 };
 use crate::{
     error::{Error, ErrorKind, Result},
     ids::Rank,
-    state::copy::{Memory, Piece, Plan, restore, restore_chunk, threads_for},
+    state::copy::{Memory, Piece, Plan, restore, restore_chunk, threads_for, threads_for_device},
     tier::{Source, TierKind, packed::reader},
     util::{buffer::AlignedBuf, events::add, notify::locked, share::scaled},
 };
 
 /// Bytes that are read from memory at a time. This many still are in the second-level cache when
 /// they are checked and copied.
-const PIECE_BYTES: usize = 256 << 10;
+pub(super) const PIECE_BYTES: usize = 256 << 10;
 
 /// The state of reading one copy.
 #[derive(Default)]
@@ -145,13 +146,28 @@ impl ShardRestore {
         targets: &HashMap<String, Memory>,
         threads: Option<usize>,
     ) -> Result<()> {
-        let mut by_rank: BTreeMap<Rank, HashMap<String, Memory>> = BTreeMap::new();
+        // SAFETY: the caller upholds the same contract.
+        unsafe { self.fill_beside(targets, None, threads) }
+    }
+
+    /// [`fill`](Self::fill), which also sends the chunks that `upload` wants.
+    ///
+    /// # Safety
+    /// As [`fill`](Self::fill), also for the tensors of `upload`.
+    pub(super) unsafe fn fill_beside(
+        &mut self,
+        targets: &HashMap<String, Memory>,
+        upload: Option<&Upload<'_>>,
+        threads: Option<usize>,
+    ) -> Result<()> {
+        let ranks = upload.iter().flat_map(|upload| upload.ranks());
+        let mut by_rank: BTreeMap<_, _> = ranks.map(|rank| (rank, HashMap::new())).collect();
         for (name, memory) in targets {
             let rank = self.left.get(name).copied().unwrap_or(self.from.rank);
             by_rank.entry(rank).or_default().insert(name.clone(), memory.clone());
         }
         // SAFETY: the caller upholds the contract, and each tensor goes to exactly one rank's targets.
-        unsafe { self.fill_by_rank(by_rank, threads) }
+        unsafe { self.fill_by_rank(by_rank, upload, threads) }
     }
 
     /// # Safety
@@ -159,12 +175,13 @@ impl ShardRestore {
     pub(super) unsafe fn fill_by_rank(
         &mut self,
         targets: BTreeMap<Rank, HashMap<String, Memory>>,
+        upload: Option<&Upload<'_>>,
         threads: Option<usize>,
     ) -> Result<()> {
         for (rank, targets) in targets {
             let shard = self.shard(rank)?;
             // SAFETY: the caller upholds the contract of `fill`.
-            unsafe { shard.fill_own(&targets, threads) }?;
+            unsafe { shard.fill_own(&targets, upload.and_then(|it| it.of(rank)), threads) }?;
         }
         Ok(())
     }
@@ -185,17 +202,19 @@ impl ShardRestore {
     unsafe fn fill_own(
         &mut self,
         targets: &HashMap<String, Memory>,
+        upload: Option<ShardUpload<'_>>,
         threads: Option<usize>,
     ) -> Result<()> {
         let plan = self.plan(targets)?;
-        let all: Vec<usize> = (0..plan.chunks()).filter(|c| plan.wants(*c)).collect();
+        let is_wanted = |c: &usize| plan.wants(*c) || upload.is_some_and(|it| it.wants(*c));
+        let all: Vec<usize> = (0..plan.chunks()).filter(is_wanted).collect();
         // SAFETY: the caller upholds the contract of `fill`.
-        let mut left = unsafe { self.read_copies(&plan, all, threads) };
+        let mut left = unsafe { self.read_copies(&plan, upload, all, threads) };
         let is_worth_another_try = !left.chunks.is_empty()
             && ((!left.retired && self.fetch()) || self.add_more_copies(left.retired)?);
         if is_worth_another_try {
             // SAFETY: the caller upholds the contract of `fill`.
-            left = unsafe { self.read_copies(&plan, left.chunks, threads) };
+            left = unsafe { self.read_copies(&plan, upload, left.chunks, threads) };
         }
         if left.chunks.is_empty() {
             return Ok(());
@@ -240,6 +259,7 @@ impl ShardRestore {
     unsafe fn read_copies(
         &mut self,
         plan: &Plan,
+        upload: Option<ShardUpload<'_>>,
         mut left: Vec<usize>,
         threads: Option<usize>,
     ) -> MissingChunks {
@@ -252,7 +272,7 @@ impl ShardRestore {
             }
             let wanted = left.len();
             // SAFETY: the caller upholds the contract of `fill`.
-            let (mut bad, trouble) = unsafe { self.read_copy(index, plan, &left, threads) };
+            let (mut bad, trouble) = unsafe { self.read_copy(index, plan, upload, &left, threads) };
             // A slot that is mapped here is checked as a whole, also where another copy has helped already.
             let asked: BTreeSet<usize> = left.into_iter().collect();
             bad.retain(|chunk| asked.contains(chunk));
@@ -356,13 +376,14 @@ impl ShardRestore {
         &mut self,
         index: usize,
         plan: &Plan,
+        upload: Option<ShardUpload<'_>>,
         chunks: &[usize],
         threads: Option<usize>,
     ) -> (Vec<usize>, Option<Error>) {
         let from = &self.from;
         let payload = &from.copies[index].manifest.payload;
         let is_ram = from.tier(index).kind() == TierKind::Ram;
-        if let (true, Some(slot)) = (is_ram && index == 0, &from.slot) {
+        if let (true, Some(slot)) = (is_ram && index == 0 && upload.is_none(), &from.slot) {
             let threads = threads.unwrap_or_else(|| threads_for(plan.len()));
             let bytes = slot.bytes(plan.len());
             // SAFETY: the slot has at least `plan.len()` readable bytes, and the caller upholds
@@ -390,9 +411,15 @@ impl ShardRestore {
         let trouble = Mutex::new(None);
         let work = || {
             let mut buffer = AlignedBuf::new(PIECE_BYTES);
+            let mut sender = None;
             while let Some(chunk) = chunks.get(next.fetch_add(1, Ordering::Relaxed)) {
                 let crc = payload.chunks[*chunk];
-                let good = if is_cached(chunk) {
+                let good = if let Some(upload) = upload.filter(|it| it.wants(*chunk)) {
+                    let sender = sender.get_or_insert_with(|| Sender::new(upload, source, payload));
+                    // SAFETY: the caller upholds the contract for the targets, and `next` gives
+                    // each chunk to one thread only.
+                    unsafe { sender.restore(plan, *chunk, is_cached(chunk)) }
+                } else if is_cached(chunk) {
                     let piece = &mut buffer[..PIECE_BYTES];
                     // SAFETY: the caller upholds the contract for the targets, and `next` gives
                     // each chunk to one thread only.
@@ -415,7 +442,8 @@ impl ShardRestore {
         };
         // Threads that wait for a disk take no core, so their number is fixed. Threads that copy from memory
         // take one core each, as when reading from a slot.
-        let copiers = || threads.unwrap_or_else(|| threads_for(plan.len()));
+        let usual = if upload.is_some() { threads_for_device } else { threads_for };
+        let copiers = || threads.unwrap_or_else(|| usual(plan.len()));
         let readers = if cached { copiers() } else { scaled(READERS, payload.length) };
         run_on(readers.min(chunks.len()), &work);
         let mut bad = std::mem::take(&mut *locked(&bad));

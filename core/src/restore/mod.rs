@@ -25,5 +25,6 @@ pub mod shard;
 pub(crate) mod sources;
 pub mod summary;
 pub mod sweep;
+pub mod upload;
 pub mod verify;
 pub(crate) mod view;

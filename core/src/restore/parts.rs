@@ -85,11 +85,11 @@ impl ShardRestore {
         }
         // SAFETY: the caller guarantees that parts do not overlap, and each element is
         // read from one shard only.
-        unsafe { self.fill_by_rank(by_rank, threads) }
+        unsafe { self.fill_by_rank(by_rank, None, threads) }
     }
 
     /// Finds the tensors, and their ranks, that contain a part.
-    fn find(&mut self, part: &Wanted) -> Result<Vec<(Rank, TensorEntry, Region)>> {
+    pub(super) fn find(&mut self, part: &Wanted) -> Result<Vec<(Rank, TensorEntry, Region)>> {
         let refuse = |dtype: &str, shape: &[u64]| {
             let name = &part.name;
             let requested = (part.dtype, &part.shape);

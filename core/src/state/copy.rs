@@ -50,12 +50,12 @@ use tierkeep_kernels::{BLOCK_BYTES, fused};
 use self::floats::{Numbers, numbers};
 pub(crate) use self::{
     excerpt::Excerpt,
-    fill::{restore_mapped, restore_passing},
+    fill::{restore_checked, restore_mapped, restore_passing},
 };
 pub use self::{
     fill::{restore, restore_chunk},
     plan::{Memory, Piece, Plan},
-    words::word_sums,
+    words::{Factors, word_sums},
 };
 use super::strided::Address;
 
@@ -241,13 +241,26 @@ unsafe fn capture_all(
 /// or serve other ranks. More than eight only for gigabytes, if the rank has that many cores to itself.
 #[must_use]
 pub fn threads_for(bytes: usize) -> usize {
-    // Reading the number of cores reads control group files, which takes longer than a small copy.
-    static CORES: OnceLock<usize> = OnceLock::new();
-    let cores = *CORES.get_or_init(|| thread::available_parallelism().map_or(1, usize::from));
-    static RANKS: OnceLock<usize> = OnceLock::new();
-    let ranks =
-        *RANKS.get_or_init(|| crate::util::share::local_ranks(|name| std::env::var(name).ok()));
+    let (cores, ranks) = cores_and_ranks();
     threads_among(bytes, cores).max(threads_of_rank(bytes, cores, ranks))
+}
+
+/// [`threads_for`] bytes that come from a device or go to one. These threads must keep up with its link,
+/// so they take all cores of this rank.
+#[must_use]
+pub(crate) fn threads_for_device(bytes: usize) -> usize {
+    let (cores, ranks) = cores_and_ranks();
+    threads_for(bytes).max((bytes / (32 << 20)).min(cores / ranks).min(2 * THREADS_MAX))
+}
+
+/// The cores that this process may use, and the ranks on its node.
+fn cores_and_ranks() -> (usize, usize) {
+    // Reading the number of cores reads control group files, which takes longer than a small copy.
+    static KNOWN: OnceLock<(usize, usize)> = OnceLock::new();
+    *KNOWN.get_or_init(|| {
+        let ranks = crate::util::share::local_ranks(|name| std::env::var(name).ok());
+        (thread::available_parallelism().map_or(1, usize::from), ranks)
+    })
 }
 
 /// Up to 32 threads, which check about 220 GB/s. They start one after the other, so each needs 128 MiB.

@@ -79,7 +79,7 @@ pub(crate) fn form_of(tensor: &Bound<'_, PyAny>) -> PyResult<Inspection> {
     {
         return describe_numpy(tensor);
     }
-    if tensor.get_type().fully_qualified_name()? == "tierkeep._state._jax.Shard" {
+    if tensor.get_type().fully_qualified_name()? == "tierkeep._device.jax.Shard" {
         return describe_shard(tensor);
     }
     Ok(Err(format!("{} is neither a torch tensor nor a numpy array", tensor.get_type())))

@@ -15,8 +15,9 @@ import torch
 from agents import COMMAND
 
 import tierkeep
+from tierkeep._device import numa
 from tierkeep._run import _session
-from tierkeep._state.device import _numa
+from tierkeep._state.torch._gpus import gpus_of
 
 
 @pytest.mark.slow
@@ -33,7 +34,7 @@ def test_ram_buffers_get_the_memory_policy_of_their_numa_node(
     policy: str,
 ) -> None:
     request.getfixturevalue(owner)
-    monkeypatch.setattr(_numa, "node_for", lambda state: node if state else None)
+    monkeypatch.setattr(numa, "node_for", lambda gpus: node)
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, {"w": torch.ones(9999)}).wait("ram")
         maps = Path("/proc/self/numa_maps").read_text().splitlines()
@@ -53,14 +54,14 @@ def test_numa_node_follows_the_gpu_or_else_the_cpus(
         (tmp_path / name).parent.mkdir(parents=True)
         (tmp_path / name).write_text(text)
     gpus = [{"uuid": "abc"}, {"pci_domain_id": 1, "pci_bus_id": 154, "pci_device_id": 0}, {}]
-    monkeypatch.setattr(_numa, "_ROOT", tmp_path)
+    monkeypatch.setattr(numa, "_ROOT", tmp_path)
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda i: SimpleNamespace(**gpus[i]))
 
     def node(cpus: set[int], *indexes: int) -> int | None:
         monkeypatch.setattr(os, "sched_getaffinity", lambda _: cpus)
         kinds = [type("T", (torch.Tensor,), {"device": torch.device("cuda", i)}) for i in indexes]
-        return _numa.node_for({"w": [kind() for kind in kinds]})
+        return numa.node_for(gpus_of({"w": [kind() for kind in kinds]}))
 
     assert [node({1}, 0), node({0, 1}, 1), node({0}, 0, 1)] == [0, 1, None]
     assert [node({1}, 2), node({1}), node({0, 1})] == [1, 1, None]

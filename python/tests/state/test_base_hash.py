@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 import tierkeep
+from tierkeep._device import sums
 from tierkeep.torch import training_state
 
 
@@ -37,6 +38,8 @@ def resumes(run, state):
 )
 def test_start_does_not_copy_the_base_to_the_host(run, shape, dtype):
     with fake_cuda.simulated() as cuda:
+        sums.of([torch.ones(1, device="cuda")])  # The kernels prove themselves once.
+        cuda.copied = dict.fromkeys(cuda.copied, 0)
         base = nn.Parameter(torch.ones(shape, dtype=dtype, device="cuda"), requires_grad=False)
         model = nn.ParameterDict({"base": base, "lora": torch.ones(4, device="cuda")})
         save(run, state_of(model))

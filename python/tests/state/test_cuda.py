@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import random
 import signal
 import subprocess
 import sys
+import types
 from collections.abc import Iterator
 from pathlib import Path
 from textwrap import dedent
@@ -19,11 +21,11 @@ import torch
 from agents import Agent
 from fake_cuda import simulated
 from repository import TESTS
-from same import fingerprint
+from same import fingerprint, raw
 
 import tierkeep
-from tierkeep._state.device import _pinning
-from tierkeep._state.torch import _word_sums
+from tierkeep._device import sums
+from tierkeep._device.cuda import driver, pinning
 
 pytestmark = [pytest.mark.tmpfs, pytest.mark.usefixtures("two_slots")]
 
@@ -32,13 +34,15 @@ HAS_GPU = torch.cuda.is_available()
 MEGA = 1 << (20 if HAS_GPU else 12)
 
 Capture = Literal["now", "overlap"]
+once = pytest.mark.parametrize("owner", ["embedded"], indirect=True)
+needs_gpu = pytest.mark.skipif(not HAS_GPU, reason="needs a GPU: make test-gpu")
 captures = pytest.mark.parametrize("capture", ["now", "overlap"])
 
 
 @pytest.fixture(params=["gpu" if HAS_GPU else "simulated"], autouse=True)
 def busy(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     """A context in which the simulated device delays its copies."""
-    monkeypatch.setattr(_pinning, "PIECE_BYTES", 16 * MEGA)
+    monkeypatch.setattr(pinning, "PIECE_BYTES", 16 * MEGA)
     if HAS_GPU:
         yield contextlib.nullcontext
     else:
@@ -47,7 +51,7 @@ def busy(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 
 
 def slot_views(ckpt: tierkeep.Checkpointer) -> list[torch.Tensor]:
-    return [plan.memory[:1] for plan in ckpt._session.stager._plans.values()]
+    return [plan.slot[:1] for plan in ckpt._session.devices._plans.values()]
 
 
 @pytest.fixture(params=["embedded", "agent"], autouse=True)
@@ -194,9 +198,9 @@ def test_tensor_modified_during_its_background_copy_never_corrupts_the_checkpoin
 
 
 def plain_sum(data: bytes) -> int:
-    """The checksum of `_word_sums`, by its definition."""
+    """The checksum of `sums`, by its definition."""
     rows, columns = (
-        np.frombuffer(_word_sums.factor_bytes(dim, 0, count), np.int64) | 1
+        np.frombuffer(sums.factor_bytes(dim, 0, count), np.int64) | 1
         for dim, count in enumerate([max(8192, len(data) // 8192), 2048])
     )
     end = len(data) // 8192 * 8192
@@ -205,20 +209,26 @@ def plain_sum(data: bytes) -> int:
     return int((words @ columns) @ rows[: len(words)]) + int(rest @ rows[: len(rest)])
 
 
-@pytest.mark.parametrize("owner", ["embedded"], indirect=True)
-def test_device_and_host_compute_the_checksum_of_its_definition(monkeypatch):
-    monkeypatch.setattr(_word_sums, "_BLOCK_ROWS", 64)
+@once
+@pytest.mark.parametrize("kernels", ["own", "torch's"])
+def test_device_and_host_compute_the_checksum_of_its_definition(monkeypatch, kernels):
+    monkeypatch.setattr(sums, "_BLOCK_ROWS", 64)
+    monkeypatch.setattr(sums, "_BATCH_BYTES", 1 << 20)
+    assert sums.has_kernels(driver.gpu_of(torch.zeros(1, device="cuda").device))
+    if kernels == "torch's":
+        monkeypatch.setattr(sums, "has_kernels", lambda _: False)
     sizes = [0, 1, 8191, 8192, 64 * 8192, 64 * 8192 + 1, 128 * 8192 - 1, 300 * MEGA]
     sizes += [random.randrange(1 << random.randrange(22)) for _ in range(40)]
+    sizes += [random.randrange(9000) for _ in range(130 * (kernels == "own"))]
     tensors = {"cpu": [], "cuda": []}
     for size in sizes:
-        data = torch.randint(256, (2 * size + 3,), dtype=torch.uint8)
-        first, step = random.choice([0, 0, 1, 2]), random.choice([1, 1, 2])
+        data = torch.randint(256, (2 * size + 5,), dtype=torch.uint8)
+        first, step = random.choice([0, 0, 1, 2, 4]), random.choice([1, 1, 2])
         for device, found in tensors.items():
             found.append(data.to(device)[first::step][:size])
     expected = [plain_sum(one.numpy().tobytes()) for one in tensors["cpu"]]
-    assert _word_sums.of(tensors["cpu"]) == expected
-    assert _word_sums.of(tensors["cuda"]) == expected
+    assert sums.of(tensors["cpu"]) == expected
+    assert sums.of(tensors["cuda"]) == expected
 
 
 @pytest.mark.sample(1)
@@ -274,9 +284,9 @@ def test_failure_to_pin_memory_is_logged_and_saves_still_work(
 ) -> None:
     ckpt = tierkeep.Checkpointer(run)
     # No memory is there: what the driver says in a container that forbids to pin.
-    stager = ckpt._session.stager
-    pin = stager.pin
-    stager.pin = lambda device, address, nbytes: pin(device, 4096, nbytes)  # type: ignore[method-assign]
+    devices = ckpt._session.devices
+    pin = devices.pin
+    devices.pin = lambda device, address, nbytes: pin(device, 4096, nbytes)  # type: ignore[method-assign]
     tensor = torch.randn(MEGA, device="cuda")
     with ckpt:
         ckpt.restore({"x": tensor})
@@ -301,6 +311,131 @@ def test_restore_fills_a_tensor_on_another_device(run: Path) -> None:
         found = ckpt.restore({"model": model}, include=["model"], read_only=True, strict=False)
     assert found is not None
     assert fingerprint(model) == fingerprint(state["model"])
+
+
+class Boxes(torch.Tensor):
+    """A sharded tensor of which this rank has all boxes."""
+
+    @staticmethod
+    def of(values, device):
+        """Cuts `values` at random rows and columns."""
+        tensor = torch.Tensor._make_subclass(Boxes, torch.zeros_like(values))
+        rows, columns = (
+            list(itertools.pairwise(sorted({0, size, *random.choices(range(size), k=2)})))
+            for size in values.shape
+        )
+        tensor.boxes = {
+            (top, left): values[top:bottom, left:right].contiguous().to(device)
+            for top, bottom in rows
+            for left, right in columns
+        }
+        return tensor
+
+    def __create_chunk_list__(self):
+        boxes = self.boxes.items()
+        return [types.SimpleNamespace(offsets=at, sizes=box.shape) for at, box in boxes]
+
+    def __get_tensor_shard__(self, index):
+        return self.boxes[tuple(index.offset)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("tier", ["ram", "disk"])
+def test_generated_state_is_restored_into_any_sharding_and_alignment(run, tier):
+    def any_values():
+        dtype = random.choice([torch.uint8, torch.bfloat16, torch.float32, torch.int64])
+        rows, columns = (random.choice([1, 3, 50, 333, 1025]) for _ in range(2))
+        return torch.randint(256, (rows, columns * dtype.itemsize), dtype=torch.uint8).view(dtype)
+
+    plain, cut = [any_values() for _ in range(30)], [any_values() for _ in range(8)]
+    plain += [torch.randn(random.randrange(1, 9)) for _ in range(300)]
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, {"plain": plain, "cut": [Boxes.of(one, "cpu") for one in cut]}).wait("disk")
+        if tier == "disk":
+            ckpt.close()
+        # Each tensor has neighbours in its storage, which must stay as they are.
+        padded = [
+            torch.zeros(
+                one.numel() + 4, dtype=one.dtype, device=random.choice(["cuda"] * 9 + ["cpu"])
+            )
+            for one in plain
+        ]
+        starts = [random.randrange(1, 4) for _ in plain]
+        live = {
+            "plain": [
+                memory[start : start + one.numel()].view(one.shape)
+                for memory, start, one in zip(padded, starts, plain, strict=True)
+            ],
+            "cut": [Boxes.of(torch.zeros_like(one), "cuda") for one in cut],
+        }
+        reader = ckpt if tier == "ram" else tierkeep.Checkpointer(run)
+        assert reader.restore(live, read_only=True).tier == tier
+        reader.close()
+    for memory, start, one in zip(padded, starts, plain, strict=True):
+        expected = torch.zeros_like(memory, device="cpu")
+        expected[start : start + one.numel()] = one.flatten()
+        assert raw(memory.cpu()) == raw(expected)
+    for sharded, values in zip(live["cut"], cut, strict=True):
+        for (top, left), box in sharded.boxes.items():
+            assert raw(box.cpu()) == raw(values[top:, left:][: len(box), : box.shape[1]])
+
+
+@once
+def test_restore_waits_for_queued_kernels_and_counts_as_a_write(run):
+    weight = torch.ones(MEGA, device="cuda")
+    with tierkeep.Checkpointer(run) as ckpt, torch.cuda.stream(torch.cuda.Stream()):
+        torch.cuda.synchronize()
+        ckpt.save(1, [weight]).wait("disk")
+        torch.cuda._sleep(200_000_000)
+        version = weight.fill_(7)._version
+        ckpt.restore([weight], read_only=True)
+        assert (weight.unique().tolist(), weight._version > version) == ([1], True)
+
+
+@once
+@needs_gpu
+def test_capture_beside_a_running_copy_disturbs_neither(run):
+    big = torch.nn.Parameter(torch.rand(1024 * MEGA, device="cuda"))
+    counter, graph = torch.zeros(1, device="cuda"), torch.cuda.CUDAGraph()
+    counter.add_(1)
+    with tierkeep.Checkpointer(run, capture="overlap", disk_every=100) as ckpt:
+        ckpt.guard(optimizer := torch.optim.SGD([big]))
+        save = ckpt.save(1, {"big": big, "optim": optimizer})
+        # `torch.cuda.graph` would first wait for the queued copies.
+        with torch.cuda.stream(torch.cuda.Stream()):
+            graph.capture_begin()
+            counter.add_(1)
+            was_running = ckpt._session.devices._last.running.is_running
+            save.wait("ram")
+            graph.capture_end()
+        graph.replay()
+        assert (was_running, counter.item()) == (True, 2)
+        assert tierkeep.load(run)["big"].equal(big.cpu())
+
+
+@once
+@needs_gpu
+@captures
+def test_full_gpu_saves_and_restores(run, capture):
+    weight = torch.nn.Parameter(torch.rand(16 * MEGA, device="cuda"))
+    weight.grad, expected = torch.ones_like(weight), weight.detach().cpu()
+    optimizer = torch.optim.SGD([weight], foreach=False)
+    torch.cuda.empty_cache()
+    torch.cuda.set_per_process_memory_fraction(0.0)
+    rest = []
+    try:
+        with contextlib.suppress(torch.OutOfMemoryError):
+            while True:
+                rest.append(torch.empty(512, dtype=torch.uint8, device="cuda"))
+        with tierkeep.Checkpointer(run, capture=capture) as ckpt:
+            ckpt.guard(optimizer)
+            save = ckpt.save(1, [weight])
+            optimizer.step()
+            save.wait("disk")
+            ckpt.restore([weight], read_only=True)
+    finally:
+        torch.cuda.set_per_process_memory_fraction(1.0)
+    assert weight.cpu().equal(expected)
 
 
 KILLED = """

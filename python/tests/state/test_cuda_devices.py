@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import importlib.util
 import random
+import subprocess
+from pathlib import Path
 
 import pytest
 import torch
@@ -14,10 +18,10 @@ from same import fingerprint
 
 import tierkeep
 import tierkeep.torch
-from tierkeep import _tierkeep
+from tierkeep import _device, _tierkeep
+from tierkeep._device import verify
+from tierkeep._device.cuda import driver, pinning
 from tierkeep._restore import _upload
-from tierkeep._state import _copy_check
-from tierkeep._state.device import _cuda, _pinning
 
 pytestmark = pytest.mark.tmpfs
 
@@ -47,9 +51,8 @@ def change(tensor):
 def test_generated_state_resumes_and_touches_only_its_own_devices(
     run, monkeypatch, caplog, capture, fault
 ):
-    monkeypatch.setattr(_pinning, "PIECE_BYTES", 16 << 10)
+    monkeypatch.setattr(pinning, "PIECE_BYTES", 16 << 10)
     monkeypatch.setattr(_upload, "_BUFFER_BYTES_MIN", 16 << 10)
-    monkeypatch.setattr(_copy_check, "_FIRST_COPIES", 10**6)
     with simulated(4, fault) as cuda, tierkeep.Checkpointer(run, capture=capture) as ckpt:
         weights = [torch.randn(9000, device=n).requires_grad_() for n in (1, 3, 1)]
         for weight in weights:
@@ -128,7 +131,7 @@ def test_stall_begins_after_the_kernels_that_a_save_waits_for(run, monkeypatch, 
             with cuda.busy():
                 cuda.current_stream(1).launch(order.append, "kernel")
                 save = ckpt.save(step, {"w": weight, "optim": optimizer})
-                overlaps = capture == "overlap" and not fault and step > _cuda.CHECKED_SAVES
+                overlaps = capture == "overlap" and not fault and step > _device.CHECKED_SAVES
                 assert order == (["stall"] if overlaps else ["kernel", "stall"])
             save.wait("ram")
 
@@ -166,17 +169,73 @@ def test_wrong_upload_raises(run, path):
             ckpt.restore(state, step=1, **{path: True})
 
 
-def test_restore_samples_few_small_copies_and_each_large_one(monkeypatch):
-    monkeypatch.setattr(_copy_check, "_LARGE_BYTES", 4000)
-    with simulated():
-        small, large = torch.ones(1), torch.ones(1000)
-        check, target = _copy_check.RestoreCheck([]), small.to("cuda")
-        for _ in range(2000):
-            check.add(target, small)
-        assert _copy_check._FIRST_COPIES < len(check._targets) <= 16
-        check.add(torch.zeros(1000, device="cuda"), large)
-        with pytest.raises(tierkeep.BugError, match="wrong copy to cuda:0"):
-            check.finish()
+@pytest.mark.parametrize("is_strided", [False, True])
+@pytest.mark.parametrize("direction", ["from", "to"])
+def test_one_wrong_bit_is_found(run, monkeypatch, direction, is_strided):
+    def flip(tensor):
+        tensor[77, 123:124].view(torch.int32).bitwise_xor_(1)
+
+    with simulated() as cuda, tierkeep.Checkpointer(run) as ckpt:
+        values = torch.randn(300, 200, device="cuda")
+        state = [values.t() if is_strided else values]
+        ckpt.save(1, state).wait("disk")
+        with pytest.raises(tierkeep.BugError, match=f"wrong copy {direction} cuda:0"):
+            if direction == "from":
+                cuda.fault = "flipped bit"
+                ckpt.save(2, state)
+            else:
+                finish = verify.UploadCheck.finish
+                monkeypatch.setattr(
+                    verify.UploadCheck, "finish", lambda check: (flip(values), finish(check))
+                )
+                ckpt.restore(state, read_only=True)
+        cuda.fault = None
+        ckpt.save(3, state)
+
+
+def test_failed_upload_is_no_damage_of_the_checkpoint(run):
+    with simulated() as cuda, tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, state := [torch.ones(1 << 16, device="cuda")]).wait("disk")
+        state[0].zero_()
+        cuda.fault = "failing upload"
+        with pytest.raises(tierkeep.UnavailableError, match="to their GPU.*error 700"):
+            ckpt.restore(state, step=1, rollback=True)
+        cuda.fault = None
+        assert ckpt.restore(state).damaged == ()
+        assert state[0].sum().item() == 1 << 16
+        assert not cuda.driver._pinned
+
+
+@pytest.mark.parametrize("fault", ["old driver", "wrong kernel"])
+def test_kernels_that_fail_their_proof_are_replaced_by_those_of_torch(run, caplog, fault):
+    with simulated(1, fault) as cuda, tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, state := [torch.ones(9999, device="cuda")]).wait("disk")
+        ckpt.restore([state[0].zero_()], read_only=True)
+        assert state[0].sum().item() == 9999
+        cuda.fault = "short upload"
+        with pytest.raises(tierkeep.BugError, match="wrong copy to"):
+            ckpt.restore([state[0].zero_()], read_only=True)
+    assert caplog.text.count("cannot use its own kernels on cuda:0") == 1
+
+
+def test_small_tensors_share_launches(run):
+    with simulated() as cuda, tierkeep.Checkpointer(run) as ckpt:
+        state = [torch.full((9,), float(index), device="cuda") for index in range(300)]
+        ckpt.save(1, state).wait("disk")
+        live, cuda.driver.launches = [torch.zeros_like(one) for one in state], 0
+        ckpt.restore(live, read_only=True)
+        assert fingerprint(live) == fingerprint(state)
+        assert cuda.driver.launches == 2 + 2  # The copies, and the sums.
+
+
+def test_shipped_kernels_are_those_of_their_source_and_compile_for_gpus(tmp_path):
+    ptx = Path(driver.__file__).with_name("kernels.ptx")
+    digest = hashlib.sha256(ptx.with_suffix(".cu").read_bytes()).hexdigest()
+    assert ptx.read_text().splitlines()[0].endswith(digest), "run `make kernels`"
+    if (triton := importlib.util.find_spec("triton")) is None:
+        pytest.skip("needs the ptxas of Triton")
+    ptxas = Path(triton.origin).with_name("backends") / "nvidia/bin/ptxas"
+    subprocess.run([ptxas, "--gpu-name=sm_90", ptx, "-o", tmp_path / "cubin"], check=True)
 
 
 def test_ignored_wait_is_not_blamed_only_on_the_script(run):
@@ -184,7 +243,7 @@ def test_ignored_wait_is_not_blamed_only_on_the_script(run):
         state = [torch.ones(1 << 16, device="cuda").requires_grad_()]
         state[0].grad = torch.ones_like(state[0])
         ckpt.guard(optimizer := torch.optim.SGD(state))
-        for step in range(_cuda.CHECKED_SAVES):
+        for step in range(_device.CHECKED_SAVES):
             ckpt.save(step, state).wait("ram")
         cuda.fault = "ignored wait"
         with pytest.raises(tierkeep.InvalidError, match=r"(?s)fence\(\).*doctor --devices"):
@@ -196,19 +255,19 @@ def test_ignored_wait_is_not_blamed_only_on_the_script(run):
         ckpt.save(10, state)
 
 
-def test_later_saves_take_no_samples(run, monkeypatch):
+def test_host_sums_only_the_first_saves(run, monkeypatch):
     with simulated(), tierkeep.Checkpointer(run) as ckpt:
         for step in range(1, 6):
             ckpt.save(step, [torch.ones(step, device="cuda")]).wait("ram")
-            if step == _cuda.CHECKED_SAVES:
-                monkeypatch.delattr(_copy_check, "_from_devices")
+            if step == _device.CHECKED_SAVES:
+                monkeypatch.delattr(verify.SaveSums, "differing")
 
 
 @captures
 def test_write_by_another_stream_is_no_wrong_copy(run, capture):
     with simulated() as cuda, tierkeep.Checkpointer(run, capture=capture) as ckpt:
         ckpt.save(1, state := [torch.ones(99, device="cuda")]).wait("ram")
-        cuda.streams[-1].launch(state[0].data.add_, 1)  # Between the samples and the copy.
+        cuda.streams[-1].launch(state[0].data.add_, 1)  # Between the sums and the copy.
         ckpt.save(2, state)
     assert tierkeep.load(run)[0].tolist() == [2] * 99
 
@@ -223,7 +282,7 @@ def test_tensors_tied_only_in_the_script_are_no_wrong_copy(run):
         assert tied.tolist() == [2] * 99
 
 
-def test_full_device_saves_and_restores_without_samples(run, caplog):
+def test_full_device_saves_and_restores_without_sums(run, caplog):
     with simulated() as cuda, tierkeep.Checkpointer(run) as ckpt:
         state = [torch.ones(99, device="cuda")]
         cuda.fault = "full"

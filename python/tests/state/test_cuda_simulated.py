@@ -22,11 +22,12 @@ from same import fingerprint
 
 import tierkeep
 import tierkeep.torch
+from tierkeep import _device
+from tierkeep._device import upload, verify
+from tierkeep._device.cuda import download, pinning
 from tierkeep._job.parts import parts_of
 from tierkeep._restore import _upload
 from tierkeep._restore._builder import collector_paused
-from tierkeep._state import _copy_check
-from tierkeep._state.device import _cuda, _pinning
 
 pytestmark = [pytest.mark.tmpfs, pytest.mark.usefixtures("two_slots")]
 
@@ -44,7 +45,7 @@ def owner(request: pytest.FixtureRequest) -> None:
 def cuda(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeCuda]:
     monkeypatch.setattr(_upload, "_BUFFER_BYTES_MIN", 64 * KIB)
     monkeypatch.setattr(_upload, "_BUFFER_BYTES_MAX", 64 * KIB)
-    monkeypatch.setattr(_pinning, "TAIL_BYTES_MAX", 128 * KIB)
+    monkeypatch.setattr(pinning, "TAIL_BYTES_MAX", 128 * KIB)
     with simulated() as device:
         yield device
 
@@ -52,9 +53,9 @@ def cuda(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeCuda]:
 @pytest.fixture
 def unchecked(monkeypatch: pytest.MonkeyPatch) -> None:
     """Turns off the checks and the wait before a save, because they hide other missing waits."""
-    monkeypatch.setattr(_cuda, "CHECKED_SAVES", 0)
-    monkeypatch.setattr(_cuda.Stager, "wait_for_training", lambda *_, **__: None)
-    monkeypatch.setattr(_copy_check.RestoreCheck, "finish", lambda _: None)
+    monkeypatch.setattr(_device, "CHECKED_SAVES", 0)
+    monkeypatch.setattr(_device.Devices, "wait_for_training", lambda _: None)
+    monkeypatch.setattr(verify.UploadCheck, "finish", lambda _: None)
 
 
 def ramp(*shape: int) -> torch.Tensor:
@@ -95,9 +96,8 @@ def test_stream_synchronization_gives_the_correct_bytes(run: Path, cuda: FakeCud
 @pytest.mark.parametrize(
     ("holder", "wait"),
     [
-        (_cuda.Stager, "order"),
-        (_cuda, "_wait"),
-        (_upload, "_wait"),
+        (_device.Devices, "order"),
+        (download, "_wait"),
         (Stream, "wait_stream"),
         (Stream, "wait_event"),
     ],
@@ -108,7 +108,7 @@ def test_cuda_simulation_detects_missing_synchronization(
 ) -> None:
     monkeypatch.setattr(holder, wait, lambda *_: None)
     # Copies that nobody waits for must not find their slot unmapped.
-    monkeypatch.setattr(_cuda.Stager, "unpin", lambda *_: False)
+    monkeypatch.setattr(_device.Devices, "unpin", lambda *_: False)
     # A copy that nobody waits for ends before, during or after the checksums are computed.
     try:
         outcome = str(round_trip(run, cuda))
@@ -168,7 +168,7 @@ def test_a_restore_needs_no_more_device_memory_than_load_state_dict(
         cuda.reset_peaks()
         before = cuda.used()
         ckpt.restore(live, read_only=True)
-        assert cuda.peak["device"] - before <= moments + KIB  # With the samples.
+        assert cuda.peak["device"] - before <= moments + KIB  # With the sums.
         assert cuda.used() - before == (0 if has_stepped else moments)
     assert fingerprint(restored) == fingerprint(saved)
 
@@ -196,17 +196,19 @@ def test_failed_restore_leaves_gpu_tensors_unchanged_and_on_the_gpu(run: Path) -
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
-@pytest.mark.parametrize("through_dcp", [False, True])
+@pytest.mark.parametrize("way", ["restore", "DCP", "without the driver"])
 def test_large_tensors_are_restored_through_small_buffers(
-    run: Path, cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch, through_dcp: bool
+    run: Path, cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
     state = {"flat": ramp(70_001), "wide": ramp(1, 2, 40_000), "strided": ramp(300, 200).t()}
     live = {name: torch.zeros_like(tensor) for name, tensor in state.items()}
+    if way == "without the driver":
+        monkeypatch.setattr(upload, "can_fill", lambda _: False)
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, state).wait("disk")
         made, empty = [], torch.empty
         monkeypatch.setattr(torch, "empty", lambda *a, **k: made.append(empty(*a, **k)) or made[-1])
-        if through_dcp:
+        if way == "DCP":
             dcp.load(live, storage_reader=tierkeep.torch.StorageReader(run))
         else:
             ckpt.restore(live, read_only=True)
@@ -217,7 +219,7 @@ def test_large_tensors_are_restored_through_small_buffers(
 def test_ram_buffers_are_pinned_in_pieces(
     run: Path, cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_pinning, "PIECE_BYTES", 64 * KIB)
+    monkeypatch.setattr(pinning, "PIECE_BYTES", 64 * KIB)
     assert round_trip(run, cuda)
     assert cuda.register_calls >= 8
 
@@ -227,9 +229,9 @@ def test_memory_pinning_pauses_from_an_explicit_wait_for_copies_until_the_next_s
 ) -> None:
     state, fenced, tried = {"x": ramp(KIB)}, threading.Event(), threading.Semaphore(0)
     with tierkeep.Checkpointer(run) as ckpt:
-        stager: Any = ckpt._session.stager
-        pin = stager.pin
-        stager.pin = lambda *args: (fenced.wait(60), pin(*args), tried.release())[1]
+        devices: Any = ckpt._session.devices
+        pin = devices.pin
+        devices.pin = lambda *args: (fenced.wait(60), pin(*args), tried.release())[1]
         ckpt.restore(state)
         ckpt.fence()
         fenced.set()
@@ -240,20 +242,35 @@ def test_memory_pinning_pauses_from_an_explicit_wait_for_copies_until_the_next_s
         assert len(cuda.registered) == 2
 
 
-def test_pinning_thread_uses_relaxed_cuda_graph_capture_mode(
-    cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    modes = [(0, 0)]
+def test_capture_in_another_thread_disturbs_neither_pinning_nor_a_running_copy(
+    run, cuda, monkeypatch
+):
+    register, modes = cuda.cudaHostRegister, set()
+    monkeypatch.setattr(
+        cuda, "cudaHostRegister", lambda *it: modes.add(cuda.driver.thread.mode) or register(*it)
+    )
+    with overlapping(run, weight := ramp(64 * KIB)) as (ckpt, _):
+        with cuda.busy():
+            save = ckpt.save(1, {"w": weight})
+            cuda.is_capturing = True
+        save.wait("disk")
+    assert torch.equal(tierkeep.load(run)["w"], ramp(64 * KIB))
+    assert (modes, cuda.driver.thread.mode) == ({2}, 0)
 
-    def exchange(mode: Any) -> int:
-        modes.append((mode._obj.value, cuda.register_calls))
-        mode._obj.value = modes[-2][0]
-        return 0
 
-    driver = types.SimpleNamespace(cuThreadExchangeStreamCaptureMode=exchange)
-    monkeypatch.setattr(ctypes, "CDLL", lambda *_: driver)
-    _cuda.Stager().pin("cuda:0", 1 << 20, 4096)
-    assert modes[1:] == [(2, 0), (0, 1)]
+def test_pinning_leaves_time_to_training_unless_a_save_waits(cuda, monkeypatch):
+    monkeypatch.setattr(pinning, "PIECE_BYTES", 64 * KIB)
+    cuda.pin_seconds_per_gb = 100
+    slots, rests, memory = pinning.PinnedSlots(), [], mmap.mmap(-1, 256 * KIB)
+    address = ctypes.addressof(ctypes.c_char.from_buffer(memory))
+    wait = slots._is_urgent.wait
+    monkeypatch.setattr(slots._is_urgent, "wait", lambda s: rests.append((s > 0.006, wait(s))))
+    for is_urgent in (False, True):
+        rests.clear()
+        slots.pin("cuda:0", address, len(memory))
+        assert rests == [(True, is_urgent)] * 3
+        slots.unpin(address)
+        slots.hurry()
 
 
 def save_and_check(ckpt: tierkeep.Checkpointer, run: Path, step: int, kib: int) -> None:
@@ -538,10 +555,11 @@ def test_loop_does_not_risk_a_kept_step_on_an_overlap(run, cuda):
 def test_background_save_queues_only_a_few_gpu_copies_at_a_time(
     run: Path, cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch, then: str
 ) -> None:
-    monkeypatch.setattr(_cuda, "_STAGE_BYTES", 8 * KIB)
-    queued, wait = [], _cuda._wait
+    monkeypatch.setattr(download, "_LATE_STAGE_BYTES", 8 * KIB)
+    monkeypatch.setattr(download, "_QUEUED_STAGES", 4)
+    queued, wait = [], download._wait
     monkeypatch.setattr(
-        _cuda, "_wait", lambda *args: (queued.append(len(args[1].stream.queue)), wait(*args))
+        download, "_wait", lambda *args: (queued.append(len(args[1].stream.queue)), wait(*args))
     )
     with overlapping(run, weight := ramp(64 * KIB)) as (ckpt, optimizer), cuda.busy():
         ckpt.save(1, {"w": weight})
@@ -550,14 +568,29 @@ def test_background_save_queues_only_a_few_gpu_copies_at_a_time(
         if then == "new data":
             weight.data = torch.zeros_like(weight)
     assert torch.equal(tierkeep.load(run)["w"], ramp(64 * KIB))
-    assert len(queued) == 32
-    assert then == "step" or max(queued) == 1 + 2 * 4  # A wait, and 4 copies with their events.
+    assert len(queued) == 32 + 1  # The last wait is for the sums.
+    assert then == "step" or max(queued) == 2 + 3 * 4  # Each copy has an event and a kernel.
+
+
+def test_optimizer_may_be_captured_unless_a_copy_is_running(run, cuda, monkeypatch):
+    with overlapping(run, weight := ramp(64 * KIB)) as (ckpt, optimizer):
+        with cuda.busy():
+            save = ckpt.save(1, {"w": weight})
+            optimizer.step()  # Only its stream waits.
+            assert any(work.func.__name__ == "_transfer" for work in cuda.streams[-1].queue)
+            monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: True)
+            with pytest.raises(tierkeep.InvalidError, match="before the capture"):
+                optimizer.step()
+        save.wait("ram")
+        optimizer.step()
+        monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: False)
 
 
 def test_a_storage_that_is_freed_before_its_copy_fails_the_save(
     run: Path, cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_cuda, "_STAGE_BYTES", 8 * KIB)
+    monkeypatch.setattr(download, "_LATE_STAGE_BYTES", 8 * KIB)
+    monkeypatch.setattr(download, "_QUEUED_STAGES", 4)
     with overlapping(run, weight := ramp(64 * KIB)) as (ckpt, _):
         with cuda.busy():
             save = ckpt.save(1, {"w": weight})
@@ -568,19 +601,21 @@ def test_a_storage_that_is_freed_before_its_copy_fails_the_save(
         ckpt.save(2, {"w": ramp(8)})
 
 
-@pytest.mark.parametrize("change", ["nothing", "fused step", "through data"])
+@pytest.mark.parametrize("change", ["nothing", "undone", "fused step", "through data"])
 def test_second_save_stores_changes_that_torch_does_not_count(run, change):
     model = torch.nn.Linear(8, 8, bias=False, device="cuda")
     model.weight.grad = torch.ones_like(model.weight)
-    state = {"model": model, "transposed": ramp(3, 5).t()}
+    state = {"bytes": ramp(3).byte(), "empty": ramp(0), "model": model, "strided": ramp(3, 5).t()}
     with tierkeep.Checkpointer(run, check_state=False) as ckpt:
         ckpt.save(1, state)
         if change == "fused step":
             torch.optim.AdamW(model.parameters(), fused=True).step()
         elif change == "through data":
             model.weight.data.add_(1)
+        elif change == "undone":
+            model.weight.detach().neg_().neg_()
         ckpt.save(1, state, metrics={"loss": 0.1})
-    assert len(tierkeep.steps(run)) == 1 + (change != "nothing")
+    assert len(tierkeep.steps(run)) == 1 + (change not in ("nothing", "undone"))
 
 
 def test_preparations_for_a_save_begin_after_the_queued_training(run: Path, cuda: FakeCuda) -> None:

@@ -58,7 +58,7 @@ def started(ram, tmp_path, count, fault):
         (1, "no pinning", ["ok", "warning"], "could not be pinned"),
         (1, "crash", ["error"], "crashed with exit code 3"),
         (1, "lost download", ["error"], "wrong copy from"),
-        (1, "flipped bit", ["error"], "differs from .cpu()"),
+        (1, "flipped bit", ["error"], "wrong copy from"),
         (1, "short upload", ["error"], "wrong copy to"),
         (1, "early event", ["error"], "wrong copy from"),
         (1, "ignored wait", ["error"], "cuda:0"),

@@ -17,6 +17,7 @@ import pytest
 from versions import needs
 
 import tierkeep
+from tierkeep._device import jax as transfers
 from tierkeep._restore import _upload
 from tierkeep._state import _jax
 from tierkeep._tierkeep import Handle
@@ -27,9 +28,11 @@ SHARD_BYTES = 16 << 10
 @pytest.fixture(autouse=True)
 def accelerator(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_jax, "has_accelerator", lambda: True)
-    monkeypatch.setattr(_jax, "_is_on_cpu", lambda array: False)
+    monkeypatch.setattr(transfers, "is_on_cpu", lambda array: False)
     if jax.devices()[0].default_memory().kind != "device":  # The CPUs of older releases.
-        monkeypatch.setattr(_jax, "_is_in_device_memory", lambda one: isinstance(one, jax.Array))
+        monkeypatch.setattr(
+            transfers, "is_in_device_memory", lambda one: isinstance(one, jax.Array)
+        )
 
 
 def arrays(start: int) -> dict[str, Any]:
@@ -52,8 +55,8 @@ def test_arrays_round_trip_and_only_the_save_copies_to_the_host(
     with tierkeep.Checkpointer(run, capture=capture) as ckpt:
         ckpt.save(1, state := state_at(1))
         state["w11"].delete()  # As a donation does.
-    monkeypatch.delattr(_jax, "download")
-    monkeypatch.setattr(_jax, "_host", None)
+    monkeypatch.delattr(transfers, "download")
+    monkeypatch.setattr(transfers, "to_host", None)
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(live := state_at(50))
     for name, array in state_at(1).items():
@@ -62,7 +65,7 @@ def test_arrays_round_trip_and_only_the_save_copies_to_the_host(
 
 
 def test_device_transfers_overlap_up_to_a_limit(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    start, host = _jax._start_transfer, _jax._host
+    start, host = transfers._start_transfer, transfers.to_host
     started, ended, in_flight = [], [], []
     is_full = threading.Event()
 
@@ -78,9 +81,9 @@ def test_device_transfers_overlap_up_to_a_limit(run: Path, monkeypatch: pytest.M
         ended.append(None)
         return host(data)
 
-    monkeypatch.setattr(_jax, "_WINDOW_BYTES", 8 * SHARD_BYTES)
-    monkeypatch.setattr(_jax, "_start_transfer", counted_start)
-    monkeypatch.setattr(_jax, "_host", slow_host)
+    monkeypatch.setattr(transfers, "_WINDOW_BYTES", 8 * SHARD_BYTES)
+    monkeypatch.setattr(transfers, "_start_transfer", counted_start)
+    monkeypatch.setattr(transfers, "to_host", slow_host)
     state = arrays(0)
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, state)
@@ -91,9 +94,9 @@ def test_device_transfers_overlap_up_to_a_limit(run: Path, monkeypatch: pytest.M
 def test_copying_a_jax_array_from_the_device_leaves_no_cached_host_copy() -> None:
     # The CPU backend has to unpack 4-bit integers, so it makes a copy, as accelerators always do.
     data = jax.device_put(numpy.ones(64, jax.numpy.int4))
-    copy = weakref.ref(_jax._host(_jax._start_transfer(data)))
-    assert copy() is not _jax._host(data)
-    assert _jax._host(data) is _jax._host(data)
+    copy = weakref.ref(transfers.to_host(transfers._start_transfer(data)))
+    assert copy() is not transfers.to_host(data)
+    assert transfers.to_host(data) is transfers.to_host(data)
 
 
 def test_a_restore_releases_host_memory_as_it_goes(
@@ -126,7 +129,7 @@ def test_a_save_works_while_the_interpreter_exits(run, monkeypatch):
 @pytest.mark.parametrize("count", [1, 6])  # With one array, a rank has nothing to fetch.
 @pytest.mark.parametrize("capture", ["now", "overlap"])
 def test_replicas_together_fetch_one_copy_from_their_devices(run, monkeypatch, capture, count):
-    host = _jax._host
+    host = transfers.to_host
     fetched = []
 
     def counted_host(data):
@@ -143,7 +146,7 @@ def test_replicas_together_fetch_one_copy_from_their_devices(run, monkeypatch, c
             return ckpt.restore(state_at(50), read_only=True).state
 
     monkeypatch.setattr(_jax, "_layout", lambda *_: (True, (0, 1), {(0,): (0, 1)}))
-    monkeypatch.setattr(_jax, "_host", counted_host)
+    monkeypatch.setattr(transfers, "to_host", counted_host)
     with ThreadPoolExecutor(2) as pool:
         restored = list(pool.map(replica, range(2)))
     assert sorted(fetched) == list(range(count))
@@ -155,7 +158,7 @@ def test_saving_a_step_again_replaces_it_only_if_the_arrays_have_changed(run, mo
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, state := arrays(1)).wait("disk")
         if second == "same":
-            monkeypatch.setattr(_jax, "_host", None)
+            monkeypatch.setattr(transfers, "to_host", None)
         else:
             state = arrays(1 if second == "equal" else 2)
         ckpt.save(1, state, metrics={"loss": 0.5})
@@ -165,7 +168,7 @@ def test_saving_a_step_again_replaces_it_only_if_the_arrays_have_changed(run, mo
 
 def test_new_jax_array_never_reuses_the_identity_of_a_freed_one():
     values = numpy.ones(3, "f4")
-    assert len({_jax.Shard(jax.device_put(values), "jax").data_ptr() for _ in range(20)}) == 20
+    assert len({transfers.Shard(jax.device_put(values), "jax").serial() for _ in range(20)}) == 20
 
 
 @pytest.mark.slow
@@ -195,7 +198,7 @@ def test_a_restore_frees_old_arrays_only_if_the_devices_are_full(run, monkeypatc
     with tierkeep.Checkpointer(run) as ckpt:
         with monkeypatch.context() as patch:
             patch.setattr(jax, "make_array_from_single_device_arrays", counted_join)
-            patch.setattr(_jax, "_alias", lambda data: data)  # An alias takes no memory.
+            patch.setattr(transfers, "_alias", lambda data: data)  # An alias takes no memory.
             found = ckpt.restore(state_of(old))
         ckpt.save(2, found.state)
     assert _jax.are_equal(found.state, saved)
@@ -230,14 +233,14 @@ def test_full_devices_keep_an_array_that_is_also_at_an_excluded_path(run, monkey
 def test_wrong_download_raises_and_is_no_checkpoint(run, monkeypatch):
     with tierkeep.Checkpointer(run) as ckpt:
         with monkeypatch.context() as patch:
-            patch.setattr(_jax, "_store", lambda *_: None)
+            patch.setattr(transfers, "_store", lambda *_: None)
             with pytest.raises(tierkeep.BugError, match="wrong copy from"):
                 ckpt.save(1, arrays(1))
         assert not ckpt.steps()
         for step in range(2, 6):
             ckpt.save(step, arrays(step)).wait("ram")
             if step == 4:
-                monkeypatch.delattr(_jax, "wrong_download")
+                monkeypatch.delattr(transfers, "wrong_download")
 
 
 def test_wrong_upload_raises(run, monkeypatch):

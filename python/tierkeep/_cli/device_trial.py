@@ -13,10 +13,9 @@ from typing import Any, Literal
 
 import torch
 
+from tierkeep._device import CHECKED_SAVES, memory
 from tierkeep._job.checkpointer import Checkpointer
 from tierkeep._state._encoded import bytes_of
-from tierkeep._state.device._cuda import CHECKED_SAVES
-from tierkeep._state.torch import _tensors
 
 _STATE_BYTES_MIN, _STATE_BYTES_MAX = 1 << 20, 256 << 20
 # About 30 ms, so that the kernels behind it are still queued when a save starts its copies.
@@ -108,7 +107,7 @@ class Trial:
             torch.save(state, self._disk / "state.pt")
         with self._timed("torch.load"):
             torch.load(self._disk / "state.pt", weights_only=True)
-        host = _tensors.host_buffer(self._bytes)
+        host = memory.host_buffer(self._bytes)
         on_device = host.to(self._device)
         with self._timed("download"):
             host.copy_(on_device)

@@ -883,7 +883,7 @@ class Checkpointer:
         """
         self._session.wait_for_copy(timeout_s)
         if self._session.is_ours:
-            self._session.stager.pause_pinning()
+            self._session.devices.pause_pinning()
 
     # -- pins, waits, stops ------------------------------------------------------------------
 

@@ -414,15 +414,15 @@ class CopyPlan:
         ]
 
     def _turns(self, *, first: bool) -> Iterator[Sequence[tuple[Key, Any]]]:
-        yield [row for row in self.targets.items() if (row[0] in self.first) is first]
-        wanted = [row for row in self.on_device.items() if (row[0] in self.first) is first]
-        if wanted:
+        on_host = [row for row in self.targets.items() if (row[0] in self.first) is first]
+        if wanted := [row for row in self.on_device.items() if (row[0] in self.first) is first]:
             # In the order of the payload, because neighbours share chunks.
             order = {name: index for index, name in enumerate(self._builder.table)}
             wanted.sort(key=lambda row: order.get(_name(row[0]), 0))
             rows = [(key, lives[0].dtype, lives) for key, lives in wanted]
-            # Other sources may compute the complete tensor for each part of it.
-            yield from _upload.to_torch(rows, may_split=isinstance(self._builder.found, Found))
+            yield from _upload.to_torch(rows, on_host, is_core=type(self._builder.found) is Found)
+        else:
+            yield on_host
         if not first:
             yield from _upload.to_jax(self.arrays, self.state)
             yield from self._cast_turns()

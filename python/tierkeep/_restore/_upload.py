@@ -1,7 +1,8 @@
 """Moves a checkpoint's tensors to their devices through a bounded amount of host memory.
 
 The functions here yield the turns of one `Source.read`. A turn has been read and checked when the
-next one is requested, and is sent to the device while that one is read.
+next one is requested. The core sends most tensors to NVIDIA GPUs itself. All others go through two
+buffers, of which one is sent to the device while the other is read.
 """
 
 from __future__ import annotations
@@ -12,8 +13,10 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
+from tierkeep._device import jax as transfers
+from tierkeep._device import memory, sums, upload, verify
 from tierkeep._restore._builder import Key, Make, Part
-from tierkeep._state import _copy_check, _jax, _tree, _types
+from tierkeep._state import _jax, _tree, _types
 from tierkeep._state.torch import _tensors
 
 logger = logging.getLogger("tierkeep")
@@ -31,49 +34,103 @@ Row = tuple[Key, Any, list[Any]]
 Turns = Iterator[Sequence[tuple[Key, Any]]]
 
 
-def to_torch(rows: Sequence[Row], *, may_split: bool = True) -> Turns:
-    """Fills tensors of torch. With `may_split`, large ones are read in several parts."""
+def to_torch(rows: Sequence[Row], beside: Sequence[tuple[Key, Any]], *, is_core: bool) -> Turns:
+    """Fills tensors of torch, and the host tensors in `beside`.
+
+    Args:
+        is_core: the source is a `Found`. Others cannot send to a GPU, and may compute a complete
+            tensor for each part of it.
+    """
+    check, shared = verify.UploadCheck(), _overlapping(rows)
+    direct, buffered = [], []
+    for key, dtype, lives in rows:
+        if is_core and all(_is_copy(it, dtype, shared) and upload.can_fill(it) for it in lives):
+            direct += [(key, live) for live in lives]
+        else:
+            buffered.append((key, dtype, lives))
+    _tensors.mark_changed([live for _, live in direct])
+    yield from upload.turns(direct, beside, check)
+    if buffered:
+        yield from _through_buffers(buffered, check, shared, may_split=is_core)
+    check.finish()
+
+
+def _is_copy(live: Any, dtype: Any, shared: set[int]) -> bool:
+    """Whether `live` is on a device, and will have exactly the saved bytes."""
+    return (
+        type(live) in _types.plain_tensor_types()
+        and not live.is_cpu
+        and live.dtype == dtype
+        and id(live) not in shared
+        # A strided copy turns each byte of a bool into 0 or 1.
+        and (dtype is not sys.modules["torch"].bool or live.is_contiguous())
+    )
+
+
+def _overlapping(rows: Sequence[Row]) -> set[int]:
+    """The ids of the tensors that may share memory. The script may have tied tensors that differ in
+    the checkpoint, and then the last one counts.
+    """
+    lives = [live for row in rows for live in row[2] if _tensors.is_dense(live) and live.numel()]
+    shared: set[int] = set()
+    end, before = 0, 0
+    for start, stop, live in sorted((*_tensors.span(live), id(live)) for live in lives):
+        if start < end:
+            shared |= {before, live}
+        if stop > end:
+            end, before = stop, live
+    return shared
+
+
+def _through_buffers(
+    rows: Sequence[Row], check: verify.UploadCheck, shared: set[int], *, may_split: bool
+) -> Turns:
     torch = sys.modules["torch"]
     total = sum(map(_room, rows))
     size = min(max(1 << (total // 64).bit_length(), _BUFFER_BYTES_MIN), _BUFFER_BYTES_MAX)
     # A turn starts inside a chunk. A full buffer would touch one chunk more than divides evenly
     # among the reading threads.
     size = min(total, size - _BUFFER_BYTES_MIN // 8)
-    check = _copy_check.RestoreCheck(rows)
-    if may_split:
-        rows = [part for row in rows for part in _split(row, size)]
+    checked: set[int] = set()
+    parts: list[Row] = []
+    for row in rows:
+        parts += (own := list(_split(row, size)) if may_split else [row])
+        if all(_is_copy(live, row[1], shared) for live in row[2]):
+            checked.update(map(id, own))
     wants_pinned = any(lives[0].device.type == "cuda" for _, _, lives in rows)
     buffers: list[tuple[Any, list[Any]]] = []
-    for group in _groups(rows, size):
+    for group in _groups(parts, size):
         buffer, events = (
-            buffers.pop(0) if len(buffers) == 2 else (_tensors.host_buffer(size, wants_pinned), [])
+            buffers.pop(0) if len(buffers) == 2 else (memory.host_buffer(size, wants_pinned), [])
         )
         _wait(events)
         buffers.append((buffer, events))
         if (room := _room(group[0])) > size:
-            buffer = _tensors.host_buffer(room, pinned=False)
-        at, targets, devices = 0, [], set()
+            buffer = memory.host_buffer(room, pinned=False)
+        at, views, devices = 0, [], set()
         for row in group:
-            key, dtype, (live, *_) = row
-            view = buffer[at : at + live.numel() * dtype.itemsize].view(dtype).view(live.shape)
-            targets.append((key, view))
+            _, dtype, (live, *_) = row
+            views.append(
+                buffer[at : at + live.numel() * dtype.itemsize].view(dtype).view(live.shape)
+            )
             at += _room(row)
-        yield targets
+        yield [(row[0], view) for row, view in zip(group, views, strict=True)]
         with torch.no_grad():
-            for (_, dtype, lives), (_, view) in zip(group, targets, strict=True):
+            for (_, dtype, lives), view in zip(group, views, strict=True):
                 for live in lives:
                     # An asynchronous copy would cast on the device, in extra memory.
                     is_async = live.device.type == "cuda" and live.dtype == dtype and room <= size
                     live.detach().copy_(view, non_blocking=is_async)
-                    check.add(live, view)
                     if is_async:
                         devices.add(live.device)
         for device in devices:
             events.append(torch.cuda.Event(blocking=True))
             events[-1].record(torch.cuda.current_stream(device))
+        for row, sent in zip(group, sums.of(views), strict=True):
+            if id(row) in checked:
+                check.expect(row[2], [sent] * len(row[2]))
     for _, events in buffers:
         _wait(events)
-    check.finish()
 
 
 class Array(NamedTuple):
@@ -112,7 +169,7 @@ def to_jax(arrays: list[Array], state: Any) -> Turns:
         _jax.if_imported().block_until_ready(sent)
         for array in group:
             samples += [
-                (array.make, getattr(key, "offset", (0,) * shard.ndim), _copy_check.of_array(shard))
+                (array.make, getattr(key, "offset", (0,) * shard.ndim), transfers.samples_of(shard))
                 for key, shard in array.shards.items()
                 if id(shard) in sampled
             ]
@@ -120,13 +177,15 @@ def to_jax(arrays: list[Array], state: Any) -> Turns:
                 array.old.delete()
         sent = [array.make() for array in group]
     for make, offset, expected in samples:
-        _jax.check_upload(make(), offset, expected)
+        # A weak type has been through a conversion, which may change the bits of a NaN.
+        for data in () if make().weak_type else _jax.shards_at(make(), offset):
+            transfers.check_upload(data, expected)
 
 
 def _sampled(arrays: list[Array]) -> set[int]:
     """The ids of the shards to compare after their upload."""
     shards = [shard for array in arrays for shard in array.shards.values()]
-    return {id(shards[index]) for index in _copy_check.chosen_shards(shards, 4, 1 / 256)}
+    return {id(shards[index]) for index in transfers.chosen_shards(shards, 4, 1 / 256)}
 
 
 def _unused(arrays: list[Array], state: Any) -> set[int]:

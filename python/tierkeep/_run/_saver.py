@@ -17,6 +17,7 @@ from tierkeep._run._session import FENCE_SECONDS, Session
 from tierkeep._run._skips import Skips
 from tierkeep._run.checks.base import Check, Saved
 from tierkeep._state import _jax
+from tierkeep._state.torch._gpus import gpus_of
 from tierkeep._state.torch._hooks import add_hook, uncompiled
 from tierkeep._tierkeep import Save
 from tierkeep.errors import BugError, DeadlineError, InvalidError
@@ -52,7 +53,7 @@ class Saver:
         """The time from now on counts towards the stall of the next save. Training that is still
         queued on a GPU does not.
         """
-        self._session.stager.wait_if_save_would()
+        self._session.devices.will_save()
         self._session.handle.will_save()
         self._has_stall_begun = True
 
@@ -83,7 +84,7 @@ class Saver:
         self.updates_at_save = self._restorer.gradients.updates()
         self._schedule.end_save(number, metadata[0])
         self.saves.add(save, self._skips.after_save(save, may_skip=may_skip))
-        self._session.stager.raise_wrong_copy()
+        self._session.devices.raise_wrong_copy()
         is_repeated = last is not None and last.step == number
         saved = Saved(number, state, metadata[0], is_repeated)
         self._restorer.checks.run(Check.saved, saved)
@@ -128,19 +129,21 @@ class Saver:
             )
 
     def _raise_if_failing(self) -> None:
-        self._session.stager.raise_wrong_copy()
+        self._session.devices.raise_wrong_copy()
         self.saves.settle()
         if self.saves.failures >= self._policy.max_failures:
             raise self.saves.last_error or BugError("a save failed without an error")
 
     def _wait_for_device(self, state: Any) -> None:
         """Waits for the training that is queued on a GPU. The stall begins after that."""
-        handle, stager = self._session.handle, self._session.stager
-        knew_devices = stager.knows_devices
+        handle, devices = self._session.handle, self._session.devices
+        knew_gpus = bool(devices.gpus)
         if handle.shard_rank == self._session.rank:
-            stager.wait_for_training(state, may_overlap=self._policy.capture == "overlap")
+            if devices.gpus is None:
+                devices.gpus = gpus_of(state)
+            devices.will_save()
         # `begin_stall` could not wait for GPUs that only this state has revealed.
-        if not self._has_stall_begun or stager.knows_devices != knew_devices:
+        if not self._has_stall_begun or bool(devices.gpus) != knew_gpus:
             handle.will_save()
         self._has_stall_begun = False
 
@@ -251,6 +254,6 @@ class Guarded:
         session = self._session
         if not session.is_ours:
             return
-        session.stager.order()
+        session.devices.order()
         if session.opened is not None and not session.opened.fence_host(FENCE_SECONDS):
             raise DeadlineError(f"the copy of the state did not end within {FENCE_SECONDS} s")

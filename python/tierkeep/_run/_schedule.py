@@ -177,9 +177,9 @@ class Schedule:
         """A plan depends on the speed of the steps, and a stop waits for all that are queued. So
         the host must not run ahead of its GPU by more than the few seconds between two plans.
         """
-        stager = self._session.stager
-        if stager.knows_devices and self._session.handle.plans_at(step):
-            stager.wait_for_queue()
+        devices = self._session.devices
+        if devices.gpus and self._session.handle.plans_at(step):
+            devices.wait_for_training()
 
     def note_step(self, step: int) -> int:
         """Checks `step`, and records that training has reached it."""

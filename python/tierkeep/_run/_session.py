@@ -38,13 +38,13 @@ from tierkeep._base.settings._address import is_url
 from tierkeep._base.settings._job_name import derived
 from tierkeep._cluster.nodes import Nodes
 from tierkeep._cluster.ranks.group import Group, Judge
+from tierkeep._device import Devices, numa
 from tierkeep._run import _supervisor
 from tierkeep._run._events import Callback, dispatch
 from tierkeep._run._rollback import Rollback
 from tierkeep._run._store_once import StoreOnce
 from tierkeep._state._size import bytes_at_least
-from tierkeep._state.device import _numa
-from tierkeep._state.device._cuda import Stager
+from tierkeep._state.torch._gpus import gpus_of
 from tierkeep._state.torch._reach import Reach
 from tierkeep._state.torch._taken_apart import TakenApart
 from tierkeep._state.torch._trainable import Trainable
@@ -110,7 +110,7 @@ class Session:
         self.pid = os.getpid()
         self._lock = threading.Lock()
         self._dispatcher: threading.Thread | None = None
-        self.stager = Stager()
+        self.devices = Devices()
         self.changes = Changes()
         self.advisor = Advisor()
         #: The handle, after its first use.
@@ -226,8 +226,8 @@ class Session:
         """Before the rank is taken: notes where `state` is, and how large it is."""
         if self.opened is not None:
             return
-        self._numa_node = _numa.node_for(state)
-        self.stager.note_devices(state)
+        self.devices.gpus = gpus_of(state) or None
+        self._numa_node = numa.node_for(self.devices.gpus or ())
         if self.nodes.wants_state_bytes:
             self.nodes.state_bytes = bytes_at_least(state, self.world_size) // self._sharers(state)
 
@@ -250,9 +250,9 @@ class Session:
         agent = self._expected["agent"]
         if agent is not None and not _listens(agent):
             logger.warning("waiting for this node's agent: nothing listens at %s yet", agent)
-        node = _numa.node_for({}) if self._numa_node is None else self._numa_node
+        node = numa.node_for(()) if self._numa_node is None else self._numa_node
         given = {**self._given, "numa_node": node}
-        handle = Handle(self._path, given, self.allow_pickle, self.stager)
+        handle = Handle(self._path, given, self.allow_pickle, self.devices)
         arguments = (handle.events(), self.callbacks, self.advisor, self.rank, self.world_size)
         self._dispatcher = threading.Thread(
             None, dispatch, "tierkeep-events", arguments, daemon=True
@@ -406,7 +406,6 @@ class Session:
             return
         if not self.fence(timeout_s):
             raise DeadlineError(f"the copy of the state did not end within {timeout_s} s")
-        self.stager.settled()
 
     def countdown(
         self, timeout_s: float | None, idle_s: float | None = None

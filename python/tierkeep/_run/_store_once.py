@@ -25,7 +25,8 @@ from tierkeep._cluster.nodes import Nodes
 from tierkeep._cluster.ranks.entries import SharedEntries
 from tierkeep._cluster.ranks.group import Group
 from tierkeep._cluster.ranks.store import distributed
-from tierkeep._state.torch import _ddp, _word_sums
+from tierkeep._device import sums as word_sums
+from tierkeep._state.torch import _ddp
 from tierkeep._state.torch._expanded import Expanded
 
 logger = logging.getLogger("tierkeep")
@@ -167,7 +168,7 @@ def _intersection(reports: list[list[str]]) -> list[str]:
 def _checksums(tensors: dict[str, Any], names: Collection[str]) -> dict[str, str]:
     """For each name, a checksum of that name and of its tensor's bytes."""
     try:
-        totals = _word_sums.of([tensors[name] for name in names])
+        totals = word_sums.of([tensors[name] for name in names])
     except RuntimeError as error:  # Such as a device without free memory, which a save can bear.
         logger.info("could not compare the ranks' tensors, so each stores its own: %s", error)
         return {}

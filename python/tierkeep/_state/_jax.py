@@ -6,7 +6,7 @@ JAX arrays are immutable. So a save takes a view of an array's memory, and the r
 reuse this memory while the view lives. If the script donates the array to a function, the
 function gets a copy (XLA drops the donation). So the copy of the state may run in the
 background, and nobody has to wait for it. A donation on an accelerator cannot be delayed in this
-way, so those arrays are copied into the slot before `save` returns (`download`). If several
+way, so those arrays are copied into the slot before `save` returns (`_device/jax.py`). If several
 processes hold such an array, only the one that stores it fetches it, so nobody compares the copies.
 """
 
@@ -15,36 +15,25 @@ from __future__ import annotations
 import collections
 import contextlib
 import contextvars
-import ctypes
 import functools
-import itertools
 import math
-import os
 import sys
-import weakref
 from collections.abc import Callable, Iterator, Sequence
-from concurrent import futures
 from typing import Any
 
 from tierkeep._base.settings._versions import module_if_has
-from tierkeep._state import _copy_check, _types
+from tierkeep._device import jax as transfers
+from tierkeep._state import _types
 from tierkeep._state._sharded import Box, Sharded
 from tierkeep.errors import InvalidError
 
 Offset = tuple[int, ...]
-
-# The shards on their way to a slot take this much host memory, or one shard for each device.
-_WINDOW_BYTES = 1 << 30
 
 # A restore never deletes smaller arrays. Counters and keys often have other users.
 _FREED_BYTES_MIN = 16 << 10
 
 _ALIGNMENT = 64
 _ALIGNED_BYTES_MIN = 4 << 20
-
-#: Maps the `id` of each live array that was saved to a number that no other array gets.
-_serials: dict[int, int] = {}
-_next_serial = itertools.count(1)
 
 _after_training: contextvars.ContextVar[Callable[[], None]] = contextvars.ContextVar("callback")
 
@@ -69,36 +58,6 @@ def is_key(value: Any) -> bool:
 def has_accelerator() -> bool:
     """Whether JAX's default devices have memory of their own."""
     return bool(if_imported().default_backend() != "cpu")
-
-
-def _is_on_cpu(array: Any) -> bool:
-    return bool(next(iter(array.sharding.device_set)).platform == "cpu")
-
-
-class Shard:
-    """A shard whose bytes the walk over the state has not fetched."""
-
-    _version = 0
-
-    def __init__(self, data: Any, device: str | None) -> None:
-        self.data, self.device = data, device
-
-    def form(self) -> tuple[str, tuple[int, ...], int, str | None]:
-        """The dtype, the shape, a number that tied shards share, and the device."""
-        data = self.data
-        identity = data.unsafe_buffer_pointer() if _is_on_cpu(data) else id(data)
-        return data.dtype.name, data.shape, identity, self.device
-
-    def data_ptr(self) -> int:
-        """Shows a second save of a step whether the weights were replaced. Counters and keys are
-        ignored, because they are often new objects with the same values.
-        """
-        if not self.data.ndim or self.data.dtype.kind in "biu":
-            return 0
-        if (key := id(self.data)) not in _serials:
-            weakref.finalize(self.data, _serials.pop, key, None).atexit = False
-            _serials[key] = next(_next_serial)
-        return _serials[key]
 
 
 @contextlib.contextmanager
@@ -131,9 +90,9 @@ def look(array: Any, sizes_only: bool = False, defers: bool = False) -> Any:
         callback()
     is_unsharded, ranks, holders = _layout(array.sharding, tuple(array.shape))
     shards = {_offset(shard.index): shard for shard in array.addressable_shards}
-    local = _host
-    if sizes_only or (defers and not _is_on_cpu(array)):
-        local = functools.partial(Shard, device=None if sizes_only else "jax")
+    local = transfers.to_host
+    if sizes_only or (defers and not transfers.is_on_cpu(array)):
+        local = functools.partial(transfers.Shard, device=None if sizes_only else "jax")
     if is_unsharded and len(ranks) == 1:
         return local(next(iter(shards.values())).data)
     boxes = [
@@ -142,80 +101,6 @@ def look(array: Any, sizes_only: bool = False, defers: bool = False) -> Any:
         if shard.data.size > 0
     ]
     return Sharded(tuple(array.shape), tuple(boxes), ranks, None)
-
-
-def _host(data: Any) -> Any:
-    """The memory of `data`, or a copy on the host if `data` is on another device."""
-    return sys.modules["numpy"].asarray(data)
-
-
-def download(shards: Sequence[tuple[Shard, int]]) -> None:
-    """Copies each shard to its address. All devices send at the same time."""
-    devices = if_imported().local_device_count()
-    running: collections.deque[tuple[futures.Future[None], int]] = collections.deque()
-    held, threads = 0, max(8, min(4 * devices, len(os.sched_getaffinity(0)) // 2))
-    with futures.ThreadPoolExecutor(threads, "tierkeep-download") as pool:
-        for shard, address in shards:
-            held += (size := shard.data.nbytes)
-            while held > _WINDOW_BYTES and len(running) >= devices:
-                running[0][0].result()
-                held -= running.popleft()[1]
-            data = _start_transfer(shard.data)
-            try:
-                running.append((pool.submit(_store, data, address), size))
-            except RuntimeError:  # The interpreter is exiting, as in an `atexit` handler.
-                _store(data, address)
-        for future, _ in running:
-            future.result()
-
-
-def wrong_download(shards: Sequence[tuple[Shard, int]]) -> Any:
-    """Fetches some of the shards again. Returns one that differs from the bytes at its address."""
-    for index in _copy_check.chosen_shards([shard.data for shard, _ in shards], 64, 1 / 16):
-        data, address = shards[index][0].data, shards[index][1]
-        memory = (ctypes.c_char * data.nbytes).from_address(address)
-        if _copy_check.of_array(sys.modules["numpy"].frombuffer(memory, data.dtype)) != _samples(
-            data
-        ):
-            return data
-    return None
-
-
-def check_upload(made: Any, offset: Offset, expected: bytes) -> None:
-    """Raises `WrongCopyError` unless the shard of `made` at `offset` has these samples."""
-    for shard in made.addressable_shards:
-        # A weak type has been through a conversion, which may change the bits of a NaN.
-        if (
-            _offset(shard.index) == offset
-            and not made.weak_type
-            and _samples(shard.data) != expected
-        ):
-            raise _copy_check.wrong_copy("to", shard.data)
-
-
-def _samples(data: Any) -> bytes:
-    return _copy_check.of_array(if_imported().device_get(_alias(data)))
-
-
-def _alias(data: Any) -> Any:
-    """A second object for the same device memory. JAX keeps a host copy as long as its object."""
-    return if_imported().make_array_from_single_device_arrays(data.shape, data.sharding, [data])
-
-
-def _start_transfer(data: Any) -> Any:
-    """A GPU copies to pinned memory several times as fast as to any other."""
-    [device] = data.sharding.device_set
-    if device.platform == "gpu" and _is_in_device_memory(data):
-        with contextlib.suppress(RuntimeError, ValueError):  # There is none, or too little.
-            return if_imported().device_put(data, data.sharding.with_memory_kind("pinned_host"))
-    alias = _alias(data)
-    alias.copy_to_host_async()
-    return alias
-
-
-def _store(data: Any, address: int) -> None:
-    values = sys.modules["numpy"].ascontiguousarray(_host(data))
-    ctypes.memmove(address, values.ctypes.data, values.nbytes)
 
 
 @functools.lru_cache(maxsize=1 << 14)
@@ -232,6 +117,11 @@ def _layout(
         is_unsharded = is_unsharded and _size(index, shape) == shape
     ranks = sorted(set().union(*holders.values()))
     return is_unsharded, tuple(ranks), {at: tuple(sorted(who)) for at, who in holders.items()}
+
+
+def shards_at(array: Any, offset: Offset) -> list[Any]:
+    """What this process's devices hold of the box of `array` that begins at `offset`."""
+    return [shard.data for shard in array.addressable_shards if _offset(shard.index) == offset]
 
 
 def _offset(index: tuple[slice, ...]) -> Offset:
@@ -299,7 +189,7 @@ def _aligned(shape: tuple[int, ...], dtype: Any) -> Any:
 def has_room_for(arrays: Sequence[Any]) -> bool:
     """Whether the devices can also hold new arrays like these. True if they do not report it."""
     needed: collections.Counter[Any] = collections.Counter()
-    for one in filter(_is_in_device_memory, arrays):
+    for one in filter(transfers.is_in_device_memory, arrays):
         size = math.prod(one.sharding.shard_shape(one.shape)) * one.dtype.itemsize
         needed.update(dict.fromkeys(one.sharding.addressable_devices, size))
     return all(size <= _free_bytes(device) for device, size in needed.items())
@@ -310,20 +200,18 @@ def _free_bytes(device: Any) -> float:
     return float(stats.get("bytes_limit") or math.inf) - int(stats.get("bytes_in_use", 0))
 
 
-def _is_in_device_memory(array: Any) -> bool:
-    return isinstance(array, if_imported().Array) and "host" not in str(array.sharding.memory_kind)
-
-
 def is_worth_freeing(array: Any) -> bool:
     """Whether deleting `array` makes room on its devices."""
     return (
-        _is_in_device_memory(array) and array.nbytes >= _FREED_BYTES_MIN and not is_deleted(array)
+        transfers.is_in_device_memory(array)
+        and array.nbytes >= _FREED_BYTES_MIN
+        and not is_deleted(array)
     )
 
 
 def buffers(value: Any) -> set[Any]:
     """Identifies the memory of an array. Two arrays may share it, as after `jax.device_put`."""
-    if not _is_in_device_memory(value) or is_deleted(value):
+    if not transfers.is_in_device_memory(value) or is_deleted(value):
         return set()
     try:
         return {(it.device, it.data.unsafe_buffer_pointer()) for it in value.addressable_shards}

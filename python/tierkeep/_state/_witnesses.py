@@ -21,10 +21,11 @@ import weakref
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from tierkeep._device import sums as word_sums
 from tierkeep._state import _encoded, _jax, _tree, _types
 from tierkeep._state._rng import Rng, is_generator
 from tierkeep._state._variables import attributes
-from tierkeep._state.torch import _tensors, _word_sums
+from tierkeep._state.torch import _tensors
 from tierkeep._state.torch._trained import local_part
 from tierkeep.errors import InvalidError
 
@@ -42,7 +43,7 @@ class Look(NamedTuple):
     """A state at one moment."""
 
     values: bytes
-    sums: _word_sums.Sums
+    sums: word_sums.Sums
     arrays: list[weakref.ref[Any]]
 
     def is_same(self, other: Look) -> bool:
@@ -142,7 +143,7 @@ class Witnesses:
                 arrays.append(weakref.ref(live))
             else:
                 dense += _dense_parts(live)
-        return Look(values.getvalue(), _word_sums.Sums(dense), arrays)
+        return Look(values.getvalue(), word_sums.Sums(dense), arrays)
 
     def _weights(self, layers: list[Any]) -> Iterator[Any]:
         """The parameters and stored buffers of modules, five times as fast as `parameters()`."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import io
-import itertools
 import os
 import uuid
 from collections.abc import Iterable, Mapping
@@ -189,7 +188,7 @@ class StorageReader(_StorageReader):
                     buffered.append((part, dtype, [memory]))
             tensors.append((item, target))
         if targets or buffered:
-            turns = itertools.chain([targets], _upload.to_torch(buffered))
+            turns = _upload.to_torch(buffered, targets, is_core=True)
             self._shards[0].read(turns, self._threads)
         for item, target in tensors:
             planner.commit_tensor(item, target)

@@ -62,15 +62,6 @@ pub struct Change {
 }
 
 impl Checkpointer {
-    /// The [`Bring::version`](crate::checkpointer::device::Bring::version) of the save of `step`, if a second
-    /// save would be compared with it.
-    #[must_use]
-    pub fn saved_version(&self, step: u64) -> Option<u64> {
-        let newest = locked(&self.inner.saves).last_key_value()?.1.clone();
-        let version = newest.remembered().version;
-        version.filter(|_| newest.step() == step && !newest.is_void())
-    }
-
     /// The checkpoint of `step` if it is the newest one, with its save unless an earlier start made it.
     fn newest_at(&self, step: u64) -> Option<(CheckpointKey, Option<Save>)> {
         let record = self.attempt()?;
@@ -99,7 +90,7 @@ impl Checkpointer {
     pub unsafe fn compare(&self, request: SaveRequest, only_weights: bool) -> Result<Change> {
         let found = self.newest_at(request.step).filter(|_| self.config().saves());
         let Some((key, save)) = found else { return Ok(Change::default()) };
-        let on_device = request.bring.as_ref().and_then(|bring| bring.version());
+        let on_device = request.bring.as_ref().is_some_and(|bring| bring.has_changed());
         let mut tree = Vec::new();
         let has_tree =
             (!only_weights || save.is_none()) && request.state.tree.write_json(&mut tree).is_ok();
@@ -187,24 +178,16 @@ impl Checkpointer {
     }
 }
 
-/// The name of a tensor of floats that has changed since `save`. `on_device` is the version of the snapshot's
-/// tensors on devices.
+/// The name of a tensor of floats that has changed since `save`. `on_device`: whether one of the
+/// snapshot's tensors on devices has.
 ///
 /// # Safety
 /// As [`Checkpointer::save`].
-unsafe fn changed_weights(
-    save: &Save,
-    snapshot: &Snapshot,
-    on_device: Option<u64>,
-) -> Option<String> {
-    let (floats, version) = {
-        let remembered = save.remembered();
-        (remembered.floats.clone()?, remembered.version)
-    };
+unsafe fn changed_weights(save: &Save, snapshot: &Snapshot, on_device: bool) -> Option<String> {
+    let floats = save.remembered().floats.clone()?;
     // SAFETY: the caller's promise.
     let named = floats.difference(&unsafe { snapshot.inspect() }).map(|name| name.to_string());
-    let has_other_version = version.zip(on_device).is_some_and(|(before, now)| before != now);
-    named.or_else(|| has_other_version.then(|| "tensors on a device".into()))
+    named.or_else(|| on_device.then(|| "tensors on a device".into()))
 }
 
 /// A stored tree without the record, which is one of the root's children.

@@ -157,14 +157,23 @@ pub(crate) unsafe fn restore_mapped<E>(
 /// other thread accesses it. Two threads may restore two different chunks at the same time.
 #[must_use]
 pub unsafe fn restore_chunk(plan: &Plan, chunk: usize, bytes: &[u8], crc: u32) -> bool {
-    assert!(!plan.overlaps, "a tensor whose elements share memory cannot be restored into");
-    if bytes.len() != plan.chunk(chunk).len() || crc32fast::hash(bytes) != crc {
-        return false;
+    let is_good = bytes.len() == plan.chunk(chunk).len() && crc32fast::hash(bytes) == crc;
+    if is_good {
+        // SAFETY: the caller's promise, and `bytes` is as long as the chunk.
+        unsafe { restore_checked(plan, chunk, bytes) };
     }
+    is_good
+}
+
+/// [`restore_chunk`] of bytes that are known to be good.
+///
+/// # Safety
+///
+/// As [`restore_chunk`], and `bytes` is as long as the chunk.
+pub(crate) unsafe fn restore_checked(plan: &Plan, chunk: usize, bytes: &[u8]) {
+    assert!(!plan.overlaps, "a tensor whose elements share memory cannot be restored into");
     let work = Work { to_slot: false, moved: CopySelection::All, checksum: false };
     populate(plan, chunk);
-    // SAFETY: `bytes` is as long as the chunk and is only read. The caller vouches for the memory of the
-    // plan.
+    // SAFETY: `bytes` is only read. The caller vouches for the memory of the plan.
     unsafe { pass(plan, plan.chunk(chunk), bytes.as_ptr().cast_mut(), work) };
-    true
 }

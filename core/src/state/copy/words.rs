@@ -1,41 +1,39 @@
 //! Weighted sums of the bytes of many tensors, on several threads (`tierkeep_kernels::words`).
 
-use tierkeep_kernels::words::{self, COLUMNS, Columns, ROW_BYTES};
+use tierkeep_kernels::words::{self, Columns, ROW_BYTES};
 
 use super::on_threads;
 
-/// The rows that a thread takes at a time.
-const UNIT_ROWS: usize = 128;
+/// The bytes that a thread takes at a time.
+const UNIT_BYTES: usize = 128 * ROW_BYTES;
 
-/// For each tensor: the sum of its complete rows, and that of the remaining bytes, each of which counts as
-/// a row of its own.
+/// The numbers by which the words of a tensor are multiplied.
+pub struct Factors {
+    /// One for each row of the largest tensor, and at least one for each byte after a tensor's last row.
+    pub rows: Vec<u64>,
+    /// Those of the columns.
+    pub columns: Columns,
+}
+
+/// The two [sums](words::sums) of each tensor.
 ///
 /// # Panics
-/// If `of_rows` is too short for a tensor.
+/// If a tensor has too many rows for `factors`.
 #[must_use]
-pub fn word_sums(
-    tensors: &[&[u8]],
-    of_rows: &[u64],
-    of_columns: &[u64; COLUMNS],
-    threads: usize,
-) -> Vec<[u64; 2]> {
-    let mut sums = Vec::with_capacity(tensors.len());
+pub fn word_sums(tensors: &[&[u8]], factors: &Factors, threads: usize) -> Vec<[u64; 2]> {
     let mut units = Vec::new();
     for (index, bytes) in tensors.iter().enumerate() {
-        let (rows, rest) = bytes.as_chunks::<ROW_BYTES>();
-        let both = rows.chunks(UNIT_ROWS).zip(of_rows[..rows.len()].chunks(UNIT_ROWS));
-        units.extend(both.map(|(rows, factors)| (index, rows, factors)));
-        let products = rest.iter().zip(&of_rows[..rest.len()]);
-        let products = products.map(|(byte, factor)| factor.wrapping_mul(u64::from(*byte)));
-        sums.push([0, products.fold(0, u64::wrapping_add)]);
+        units.extend((0..bytes.len()).step_by(UNIT_BYTES).map(|at| (index, at)));
     }
-    let columns = Columns::new(of_columns);
     let of_units = on_threads(units.len(), threads, |unit| {
-        let (index, rows, factors) = units[unit];
-        Some((index, words::sum(rows, factors, &columns)))
+        let (index, at) = units[unit];
+        let len = tensors[index].len();
+        let bytes = &tensors[index][at..len.min(at + UNIT_BYTES)];
+        Some((index, words::sums(bytes, at, len, &factors.rows, &factors.columns)))
     });
-    for (index, sum) in of_units {
-        sums[index][0] = sum.wrapping_add(sums[index][0]);
+    let mut sums = vec![[0_u64; 2]; tensors.len()];
+    for (index, more) in of_units {
+        sums[index] = [0, 1].map(|sum| sums[index][sum].wrapping_add(more[sum]));
     }
     sums
 }

@@ -19,8 +19,9 @@ import sys
 import zlib
 from typing import Any, NamedTuple
 
+from tierkeep._device import sums as word_sums
 from tierkeep._state import _encoded, _tree, _types
-from tierkeep._state.torch import _shard_sums, _tensors, _word_sums, _wrappers
+from tierkeep._state.torch import _shard_sums, _tensors, _wrappers
 from tierkeep.errors import InvalidError
 
 #: A number that summarizes scales, and by how much it may differ.
@@ -37,7 +38,7 @@ class Method(enum.Enum):
 
     #: For a sharded model: `_shard_sums.summarize`.
     SUMS = "-sums"
-    #: For any other: `_word_sums.of`.
+    #: For any other: `word_sums.of`.
     WORDS = "-words"
     #: All bytes, on the host. Only for checkpoints of earlier releases.
     BYTES = ""
@@ -93,7 +94,7 @@ def identify(
         for name, tensor in tensors.items()
         if method is Method.WORDS and _tensors.is_dense(tensor) and not tensor.is_quantized
     }
-    words = dict(zip(plain_ones, _word_sums.of([*plain_ones.values()]), strict=True))
+    words = dict(zip(plain_ones, word_sums.of([*plain_ones.values()]), strict=True))
     digest = hashlib.sha256()
     for plain, name in sorted(_wrappers.plain(tensors).items()):
         tensor = tensors[name].detach()
@@ -109,7 +110,7 @@ def identify(
             total, crc = sums.get(name) or _shard_sums.add_up([_summary(tensor)])
             digest.update(f"{total}\n".encode())
         elif method is Method.WORDS:
-            total = words[name] if name in words else _word_sums.of([tensor])[0]
+            total = words[name] if name in words else word_sums.of([tensor])[0]
             digest.update(f"{total}\n".encode())
         else:
             flat = tensor.cpu().contiguous().reshape(-1)

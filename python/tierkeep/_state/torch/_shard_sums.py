@@ -3,7 +3,7 @@
 The bits of each element are multiplied by one pseudo-random odd number for each of its coordinates,
 and all products are added modulo 2^64. So the sums of the parts add up to that of the tensor.
 Checkpoints store a hash of these sums: the numbers must never change. Unsharded tensors use
-`_word_sums`, because for a single column, such as a packed 4-bit weight, these factors are larger
+`_device.sums`, because for a single column, such as a packed 4-bit weight, these factors are larger
 than the tensor.
 """
 
@@ -17,8 +17,8 @@ from collections.abc import Callable
 from typing import Any
 
 from tierkeep._cluster.ranks import group
+from tierkeep._device.sums import factor_bytes
 from tierkeep._state import _sharded, _types
-from tierkeep._state.torch._word_sums import factor_bytes
 
 # Elements that are summed at a time. Each takes 8 bytes of temporary memory.
 _BLOCK_ELEMENTS = 1 << 22

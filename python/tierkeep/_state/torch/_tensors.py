@@ -41,15 +41,6 @@ def like(live: Any, shape: tuple[int, ...] | None = None) -> Any:
     return sys.modules["numpy"].empty(size, dtype=live.dtype)
 
 
-def host_buffer(nbytes: int, pinned: bool = True) -> Any:
-    """New host memory. If it cannot be pinned, CUDA's copies still work, but block."""
-    torch = sys.modules["torch"]
-    try:
-        return torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=pinned)
-    except RuntimeError:
-        return torch.empty(nbytes, dtype=torch.uint8, device="cpu")
-
-
 def with_huge_pages(new: Any) -> Any:
     """Asks for huge pages for a new tensor on the CPU, as numpy does for its arrays. Allocating
     small pages takes several times as long as filling them. The kernel may refuse.
@@ -133,11 +124,17 @@ def lacks_storage(live: Any) -> bool:
         return False
     if live.layout != sys.modules["torch"].strided or live.is_nested or not live.numel():
         return False
+    start, end = span(live)
+    needed = live.storage_offset() * live.element_size() + end - start
+    return bool(live.untyped_storage().nbytes() < needed)
+
+
+def span(live: Any) -> tuple[int, int]:
+    """The address of the first byte of a dense tensor with elements, and that after its last."""
     last = live.numel() - 1
     if not live.is_contiguous():
         last = sum((size - 1) * step for size, step in zip(live.shape, live.stride(), strict=True))
-    needed = (live.storage_offset() + last + 1) * live.element_size()
-    return bool(live.untyped_storage().nbytes() < needed)
+    return (start := live.data_ptr()), start + (last + 1) * live.element_size()
 
 
 def one_of_each(tensor: Any, expanded: Any) -> Any:
@@ -187,14 +184,6 @@ def empty_like_param(param: Any, dtype: str, shape: tuple[int, ...]) -> Any:
     if tuple(param.shape) == tuple(shape):
         return _sharded.empty_plain_like(param, of)
     return torch.empty(shape, dtype=of, device=param.device)
-
-
-def aligned_bytes(tensor: Any, alignment: int) -> Any:
-    """The elements as one row of bytes, which can be viewed as words of this size."""
-    flat = tensor.detach().contiguous().as_strided((tensor.numel(),), (1,))
-    data = flat.view(sys.modules["torch"].uint8)
-    is_aligned = not data.storage_offset() % alignment and not data.data_ptr() % alignment
-    return data if is_aligned else data.clone()
 
 
 def version(tensor: Any) -> int:

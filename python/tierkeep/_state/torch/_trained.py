@@ -20,9 +20,10 @@ import zlib
 from collections.abc import Iterable, Sized
 from typing import Any, NamedTuple
 
+from tierkeep._device import sums as word_sums
 from tierkeep._state import _encoded, _markers, _tree, _types
 from tierkeep._state._types import is_torch_tensor
-from tierkeep._state.torch import _base_hash, _modules, _tensors, _word_sums, _wrappers
+from tierkeep._state.torch import _base_hash, _modules, _tensors, _wrappers
 from tierkeep._state.torch._base_hash import Identity, Method
 
 logger = logging.getLogger("tierkeep")
@@ -291,7 +292,7 @@ def _sums_of_casts(local: Any, order: list[int], buffers: dict[Any, Any]) -> dic
             buffers.pop(local.device, None)
             buffers[local.device] = torch.empty(size + 4, dtype=torch.uint8, device=local.device)
         cast = buffers[local.device][:size].view(dtype).view(source.shape).copy_(source)
-        [sums[dtype]] = _word_sums.of([cast])
+        [sums[dtype]] = word_sums.of([cast])
     return sums
 
 
@@ -317,5 +318,5 @@ def _sums(rows: list[tuple[Any, list[int]]]) -> list[Any]:
             sums[index] = _sums([(one, _order(one)) for one in parts if one is not None])
         else:
             dense[index] = local.permute(order)
-    sums.update(zip(dense, _word_sums.of([*dense.values()]), strict=True))
+    sums.update(zip(dense, word_sums.of([*dense.values()]), strict=True))
     return [sums[index] for index in range(len(rows))]

@@ -5,46 +5,27 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
-
-from tierkeep._state import _tree, _types
-from tierkeep.errors import InvalidError
 
 _ROOT = Path("/")
 
 
-def node_for(state: Any) -> int | None:
-    """The node of the GPUs that hold `state`, or else the one that this process is bound to."""
+def node_for(gpus: Iterable[int]) -> int | None:
+    """The node of these CUDA devices, or else the one that this process is bound to."""
     nodes = list((_ROOT / "sys/devices/system/node").glob("node[0-9]*"))
     if len(nodes) < 2:
         return None
     found: set[int] = set()
     with contextlib.suppress(OSError, ValueError):  # A container may hide the files.
-        gpus = [sys.modules["torch"].cuda.get_device_properties(it) for it in gpus_of(state)]
+        cards = [sys.modules["torch"].cuda.get_device_properties(it) for it in gpus]
         devices = _ROOT / "sys/bus/pci/devices"
-        found = {int((devices / _address(it) / "numa_node").read_text()) for it in gpus} - {-1}
+        found = {int((devices / _address(it) / "numa_node").read_text()) for it in cards} - {-1}
     if not found:
         cpus = {f"cpu{number}" for number in os.sched_getaffinity(0)}
         found = {int(node.name[4:]) for node in nodes if cpus & {it.name for it in node.glob("*")}}
     return found.pop() if len(found) == 1 else None
-
-
-def gpus_of(state: Any) -> set[int]:
-    """The CUDA devices of the tensors and modules in `state`. Does not initialise CUDA."""
-    torch = _types.torch_if_imported()
-    if torch is not None and torch.cuda.is_initialized():
-        with contextlib.suppress(InvalidError):  # The save reports an invalid state.
-            return set(_gpus(torch, state))
-    return set()
-
-
-def _gpus(torch: Any, state: Any) -> Iterator[int]:
-    for _, leaf in _tree.leaves(state):
-        for tensor in leaf.parameters() if isinstance(leaf, torch.nn.Module) else [leaf]:
-            if isinstance(tensor, torch.Tensor) and tensor.device.type == "cuda":
-                yield tensor.device.index
 
 
 def _address(gpu: Any) -> str:

@@ -17,8 +17,9 @@ import torch
 from same import raw
 
 import tierkeep
+from tierkeep._device import Devices, sums
+from tierkeep._device.cuda import download
 from tierkeep._restore import _upload
-from tierkeep._state.device import _cuda
 
 pytestmark = pytest.mark.tmpfs
 
@@ -48,7 +49,6 @@ class Cuda:
         self.under_way.set()  # Nothing is.
         #: What the main thread's next looks raise.
         self.waits: list[BaseException] = []
-        self.capturing = False
         self.log: list[str] = []
 
 
@@ -114,6 +114,12 @@ def maps() -> list[tuple[int, int]]:
     return [(int(low, 16), int(high, 16)) for low, high in rows]
 
 
+def on_host(tensors: list[torch.Tensor]) -> list[list[int]]:
+    """What `sums.queue` returns."""
+    totals = sums.of([tensor.as_subclass(torch.Tensor) for tensor in tensors])
+    return [[total // 2, total - total // 2] for total in totals]
+
+
 @pytest.fixture
 def cuda(monkeypatch: pytest.MonkeyPatch, two_slots: None) -> Iterator[Cuda]:
     made = Cuda()
@@ -129,18 +135,20 @@ def cuda(monkeypatch: pytest.MonkeyPatch, two_slots: None) -> Iterator[Cuda]:
     def stream(one: Stream) -> Iterator[None]:
         yield
 
-    monkeypatch.setattr(_cuda, "_STAGE_BYTES", 4 << 20)
+    monkeypatch.setattr(download, "_STAGE_BYTES", 4 << 20)
     monkeypatch.setattr(_upload, "_BUFFER_BYTES_MIN", 2 << 20)
+    monkeypatch.setattr(Devices, "wait_for_training", lambda _: None)
     monkeypatch.setattr(Event, "cuda", made, raising=False)
     monkeypatch.setattr(torch, "empty", on_cpu)
     monkeypatch.setattr(torch, "ones", lambda n, device="cpu": ones(n))
-    monkeypatch.setattr(torch.cuda, "Stream", lambda device: Stream(made, "side"))
+    monkeypatch.setattr(torch.cuda, "Stream", lambda device, priority: Stream(made, "side"))
+    monkeypatch.setattr(sums, "queue", lambda tensors: torch.tensor(on_host(tensors)))
     monkeypatch.setattr(torch.cuda, "Event", Event)
     monkeypatch.setattr(torch.cuda, "stream", stream)
     monkeypatch.setattr(torch.cuda, "current_stream", lambda device: current)
     monkeypatch.setattr(torch.cuda, "device", lambda device: contextlib.nullcontext())
     monkeypatch.setattr(torch.cuda, "cudart", lambda: runtime)
-    monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: made.capturing)
+    monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: False)
     yield made
     made.under_way.set()
 
@@ -181,39 +189,6 @@ def test_device_tensors_round_trip(run: Path, cuda: Cuda) -> None:
     del ckpt
     gc.collect()
     assert not cuda.registered
-
-
-def test_optimizer_stream_waits_for_the_copy_without_blocking_the_cpu(
-    run: Path, cuda: Cuda
-) -> None:
-    class Owner:
-        """As much of an optimizer as is guarded."""
-
-        def __init__(self, tensor: torch.Tensor) -> None:
-            self.param_groups: list[Any] = [{"params": [tensor]}]
-            self.state: dict[Any, Any] = {}
-
-        def register_step_pre_hook(self, hook: Any) -> None:
-            self.step = lambda: hook(self, (), {})
-
-    owner = Owner(pretended(torch.ones(1 << 20)))
-    state = {"x": pretended(torch.zeros(1 << 20)), "host": torch.zeros(9000)}
-    with tierkeep.Checkpointer(run, capture="overlap") as ckpt:
-        ckpt.restore(state)
-        ckpt.guard(owner)
-        # The type of torch's own tensors is what makes one late: this one is pretended.
-        save = ckpt.save(1, state)
-        cuda.log.clear()
-        owner.step()
-        assert cuda.log == ["current waits for a copy"]
-        ckpt.fence()
-        save.wait("ram")
-        cuda.capturing = True
-        owner.step()  # Nothing is under way: a graph may be captured.
-        ckpt.save(2, state)
-        with pytest.raises(tierkeep.InvalidError, match="before the capture"):
-            owner.step()
-        cuda.capturing = False
 
 
 def test_ctrl_c_during_the_copy_reaches_the_script_and_keeps_the_buffer(

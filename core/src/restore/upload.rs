@@ -1,0 +1,270 @@
+//! Reads tensors of a shard into the memory of a device.
+//!
+//! Each reading thread has one pinned buffer. It reads a chunk into that, checks it, and sends the wanted
+//! ranges of it, so no thread waits for another. The thread also adds up the
+//! [sums](tierkeep_kernels::words) of these ranges while they are in its cache. The caller compares them
+//! with the sums that the device computes of its tensors.
+//!
+//! This module does not call a driver: a [`Link`] does.
+//!
+//! # Invariants
+//!
+//! - Only bytes of a good chunk reach the device, or count in a sum.
+//! - A failure of the device fails the restore, and never counts as damage of a copy.
+//! - No copy is running when a buffer is reused or freed, or when the restore returns.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{
+        OnceLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use tierkeep_kernels::{fused, words};
+
+use super::{
+    fill::{PIECE_BYTES, ShardRestore},
+    parts::Wanted,
+    shard::read_chunk,
+};
+use crate::{
+    error::{Error, Result},
+    format::manifest::PayloadInfo,
+    ids::Rank,
+    state::{
+        copy::{Factors, Memory, Plan, restore_checked},
+        region::Runs,
+    },
+    tier::Source,
+    util::buffer::AlignedBuf,
+};
+
+/// The way to one device.
+pub trait Link: Sync {
+    /// Lets the calling thread send from `buffer`, which is pinned until the result is dropped.
+    ///
+    /// # Errors
+    /// The device failed. A buffer that cannot be pinned is no error.
+    ///
+    /// # Safety
+    /// `buffer` stays allocated until the result is dropped.
+    unsafe fn open(&self, buffer: *const [u8]) -> Result<Box<dyn Channel + '_>>;
+}
+
+/// Sends from the buffer of one thread.
+pub trait Channel {
+    /// Returns when no copy is running any more.
+    ///
+    /// # Errors
+    /// The device failed.
+    ///
+    /// # Safety
+    /// Each copy is from a range of the buffer to writable memory of the device.
+    unsafe fn send(&mut self, copies: &mut dyn Iterator<Item = DeviceCopy>) -> Result<()>;
+}
+
+/// A range of a chunk, and its place on the device.
+#[derive(Clone, Copy, Debug)]
+pub struct DeviceCopy {
+    /// The offset of its first byte in the chunk.
+    pub from: usize,
+    /// The address of its first byte on the device.
+    pub to: usize,
+    /// Its length in bytes.
+    pub len: usize,
+}
+
+/// A contiguous tensor on the device.
+struct Target {
+    start: usize,
+    len: usize,
+    sums: [AtomicU64; 2],
+}
+
+/// The ranges of each chunk of a shard, each with the index of its target.
+type Chunks = HashMap<usize, Vec<(usize, DeviceCopy)>>;
+
+/// What one call of [`ShardRestore::upload`] sends.
+pub(super) struct Upload<'a> {
+    link: &'a dyn Link,
+    factors: &'a Factors,
+    targets: Vec<Target>,
+    shards: BTreeMap<Rank, Chunks>,
+    failure: OnceLock<Error>,
+}
+
+/// The part of an [`Upload`] that one shard has.
+#[derive(Clone, Copy)]
+pub(super) struct ShardUpload<'a> {
+    all: &'a Upload<'a>,
+    chunks: &'a Chunks,
+}
+
+impl ShardRestore {
+    /// Copies `tensors` to a device, and `beside` into host memory as [`fill`](Self::fill) does. Returns
+    /// the two sums of each of `tensors`.
+    ///
+    /// # Errors
+    /// As [`fill_parts`](Self::fill_parts), or the device failed.
+    ///
+    /// # Safety
+    /// As [`fill`](Self::fill). Each of `tensors` is contiguous, and its address is one of the device.
+    pub unsafe fn upload(
+        &mut self,
+        tensors: &[Wanted],
+        (link, factors): (&dyn Link, &Factors),
+        beside: &HashMap<String, Memory>,
+        threads: Option<usize>,
+    ) -> Result<Vec<[u64; 2]>> {
+        let mut shards = BTreeMap::new();
+        let targets = tensors.iter().enumerate().map(|it| self.add_ranges(it, &mut shards));
+        let targets = targets.collect::<Result<_>>()?;
+        let upload = Upload { link, factors, targets, shards, failure: OnceLock::new() };
+        // SAFETY: the caller upholds the same contract.
+        unsafe { self.fill_beside(beside, Some(&upload), threads) }?;
+        let sums = upload.targets.into_iter().map(|it| it.sums.map(AtomicU64::into_inner));
+        upload.failure.into_inner().map_or_else(|| Ok(sums.collect()), Err)
+    }
+
+    /// Finds the ranges of chunks that make up a tensor.
+    fn add_ranges(
+        &mut self,
+        (index, tensor): (usize, &Wanted),
+        shards: &mut BTreeMap<Rank, Chunks>,
+    ) -> Result<Target> {
+        let mut target =
+            Target { start: tensor.start.get().addr(), len: 0, sums: [0.into(), 0.into()] };
+        for (rank, entry, region) in self.find(tensor)? {
+            let bits = tensor.dtype.bits();
+            let saved = Runs::new(bits, &entry.shape, &region.from(&entry.region()));
+            let live = Runs::new(bits, &tensor.region.shape, &region.from(&tensor.region));
+            let (saved, live) = saved.zip(live).ok_or_else(|| {
+                let name = &tensor.name;
+                Error::invalid(format!(
+                    "{name}: the slice {region} is out of bounds or not aligned to bytes"
+                ))
+            })?;
+            let chunk_bytes = self.shard(rank)?.from.manifest().payload.chunk_bytes;
+            let chunks = shards.entry(rank).or_default();
+            let mut done = 0;
+            while done < saved.len() {
+                let (from, in_saved) = saved.place(done);
+                let (to, in_live) = live.place(done);
+                let from = entry.at[0] + from;
+                let len = in_saved.min(in_live).min(chunk_bytes - from % chunk_bytes);
+                let copy = DeviceCopy {
+                    from: (from % chunk_bytes) as usize,
+                    to: target.start + to as usize,
+                    len: len as usize,
+                };
+                chunks.entry((from / chunk_bytes) as usize).or_default().push((index, copy));
+                done += len;
+            }
+            target.len += done as usize;
+        }
+        Ok(target)
+    }
+}
+
+impl Upload<'_> {
+    pub(super) fn ranks(&self) -> impl Iterator<Item = Rank> {
+        self.shards.keys().copied()
+    }
+
+    pub(super) fn of(&self, rank: Rank) -> Option<ShardUpload<'_>> {
+        self.shards.get(&rank).map(|chunks| ShardUpload { all: self, chunks })
+    }
+}
+
+impl ShardUpload<'_> {
+    pub(super) fn wants(&self, chunk: usize) -> bool {
+        self.chunks.contains_key(&chunk)
+    }
+}
+
+/// One thread's part in reading one copy of a shard.
+pub(super) struct Sender<'a> {
+    upload: ShardUpload<'a>,
+    source: &'a dyn Source,
+    payload: &'a PayloadInfo,
+    /// `None` if the device has failed. It comes before the buffer, so that it is dropped first.
+    channel: Option<Box<dyn Channel + 'a>>,
+    /// No chunk is longer, so it never moves.
+    buffer: AlignedBuf,
+}
+
+impl<'a> Sender<'a> {
+    pub(super) fn new(
+        upload: ShardUpload<'a>,
+        source: &'a dyn Source,
+        payload: &'a PayloadInfo,
+    ) -> Self {
+        let buffer = AlignedBuf::new(payload.chunk_len(0) as usize);
+        // SAFETY: the channel is dropped before the buffer.
+        let channel = unsafe { upload.all.link.open(&raw const *buffer) };
+        let channel = channel.map_err(|e| upload.all.failure.set(e)).ok();
+        Self { upload, source, payload, channel, buffer }
+    }
+
+    /// Reads a chunk. If it is good, copies it to the device and to the host tensors of `plan`. Returns false
+    /// if it is damaged.
+    ///
+    /// # Errors
+    /// The source did not answer.
+    ///
+    /// # Safety
+    /// As [`restore_checked`], also for the tensors on the device.
+    pub(super) unsafe fn restore(
+        &mut self,
+        plan: &Plan,
+        chunk: usize,
+        is_cached: bool,
+    ) -> Result<bool> {
+        let Upload { targets, factors, failure, .. } = self.upload.all;
+        let Some(channel) = self.channel.as_mut().filter(|_| failure.get().is_none()) else {
+            return Ok(true);
+        };
+        let range = plan.chunk(chunk);
+        let copies = &self.upload.chunks[&chunk];
+        if !is_cached {
+            read_chunk(self.source, self.payload, chunk, &mut self.buffer)?;
+        }
+        let bytes = &mut self.buffer[..range.len()];
+        let mut crc = 0;
+        let mut sums = vec![[0_u64; 2]; copies.len()];
+        for (first, piece) in (0..).step_by(PIECE_BYTES).zip(bytes.chunks_mut(PIECE_BYTES)) {
+            if is_cached {
+                self.source.read_at((range.start + first) as u64, piece)?;
+            }
+            crc = fused::continued(crc, piece);
+            for ((index, copy), sums) in copies.iter().zip(&mut sums) {
+                let start = copy.from.max(first);
+                let end = (copy.from + copy.len).min(first + piece.len());
+                if start < end {
+                    let target = &targets[*index];
+                    let at = copy.to - target.start + start - copy.from;
+                    let part = &piece[start - first..end - first];
+                    let more = words::sums(part, at, target.len, &factors.rows, &factors.columns);
+                    *sums = [0, 1].map(|sum| sums[sum].wrapping_add(more[sum]));
+                }
+            }
+        }
+        if crc != self.payload.chunks[chunk] {
+            return Ok(false);
+        }
+        // SAFETY: the caller's promise. `bytes` is the chunk, and each copy is from a range of it.
+        unsafe {
+            restore_checked(plan, chunk, bytes);
+            if let Err(e) = channel.send(&mut copies.iter().map(|(_, copy)| *copy)) {
+                let _ = failure.set(e); // The first failure explains the others.
+            }
+        }
+        for ((index, _), more) in copies.iter().zip(sums) {
+            for (sum, more) in targets[*index].sums.iter().zip(more) {
+                sum.fetch_add(more, Relaxed);
+            }
+        }
+        Ok(true)
+    }
+}

@@ -1,1 +1,0 @@
-"""Helpers for tensors on accelerators: pinned memory, write detection, and transfers."""
