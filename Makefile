@@ -10,6 +10,7 @@
 ##   make test-slow    all other tests that need no root
 ##   make test-system  those, and nodes, mounts and object stores; needs root
 ##   make test-long    fresh seeds, Slurm, Kubernetes, other releases; root, hours
+##   make test-gpu     tests, killed jobs and benchmarks on a real GPU; no Rust
 ##
 ##   make wheel        install the optimised build into .venv, as pip makes it
 ##   make bench        measure tierkeep beside a copy and other tools
@@ -29,7 +30,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 TOPICS := environment stages docs long compatibility release benchmarks
 include scripts/make/settings.mk $(TOPICS:%=scripts/make/%.mk)
 
-.PHONY: help help-all demo test develop format check docs-serve test-slow test-system test-long wheel bench clean
+.PHONY: help help-all demo test develop format check docs-serve test-slow test-system test-long test-gpu wheel bench clean
 
 help:
 	@sed -n 's/^## \{0,1\}//p' Makefile
@@ -75,6 +76,10 @@ test-long: $(TOOLS)
 	@seed=$(if $(filter file,$(origin TIERKEEP_TEST_SEED)),$$(od -An -N3 -tu4 /dev/urandom | tr -d ' '),$(TIERKEEP_TEST_SEED)); \
 	echo "to repeat this run: make test-long TIERKEEP_TEST_SEED=$$seed" >&2; \
 	TIERKEEP_TEST_SEED=$$seed $(BIN)/python scripts/stages.py $(or $(STAGES),$(LONG_STAGES))
+
+# The GPU's machine may have only Python and the frameworks, so this target depends on nothing.
+test-gpu:
+	@$(or $(PYTHON),$(wildcard $(BIN)/python),python3) benches/gpu/run.py $(addprefix --wheel ,$(WHEEL_FILE)) $(GPU_ARGS)
 
 wheel: can-build $(WHEEL)
 

@@ -21,6 +21,8 @@
 #+   TIERKEEP_OUTAGE_SECONDS
 #+                          test: how long a bucket is away under training; default 8; 600 before a
 #+                          release
+#+   WHEEL_FILE             test-gpu: the wheel to test; default: the installed tierkeep
+#+   GPU_ARGS               test-gpu: parts and options, as in GPU_ARGS="jobs --out DIR"; --help lists them
 #+   NODES                  lab, kube: how many nodes; default 4 and 3
 #+   REGISTRY, TAG          images: what their names begin and end with, as in REGISTRY=registry.example/ml/;
 #+                          default: nothing, and the version

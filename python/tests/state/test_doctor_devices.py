@@ -11,10 +11,8 @@ import sys
 from pathlib import Path
 
 import fake_cuda
-import ports
 import pytest
 from processes import ended, python
-from repository import ROOT
 
 pytestmark = [pytest.mark.tmpfs, pytest.mark.slow]
 
@@ -89,14 +87,3 @@ def test_command_prints_versions_and_timings(tmp_path):
     out = subprocess.check_output(command, env=variables, text=True)
     assert ", torch 2." in out
     assert [out.count(text) for text in ("are exact", "torch.save", "bare copy")] == [2, 2, 4]
-
-
-@pytest.mark.long
-def test_benchmark_for_several_gpus_prints_all_its_rows(tmp_path):
-    shutil.copy(fake_cuda.__file__, tmp_path / "sitecustomize.py")
-    command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
-    command += [f"--master-port={ports.reserve()}", ROOT / "benches/features/gpus.py"]
-    command += ["--gib=0", "--width=64", "--rounds=1", "--no-pin", "--backend=gloo"]
-    variables = os.environ | {"PYTHONPATH": str(tmp_path), "TMPDIR": str(tmp_path)}
-    out = subprocess.check_output(command, env=variables, text=True)
-    assert [out.count(f"| {wrapper} |") for wrapper in ("DDP", "FSDP2")] == [7, 7]
