@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import resource
 import shutil
 import signal
 import sys
@@ -66,6 +67,7 @@ def prepare(args: argparse.Namespace, folder: Path) -> Variables:
     for name in ("TIERKEEP_EVERY", "TIERKEEP_CAPTURE", "PYTHONDONTWRITEBYTECODE"):
         os.environ.pop(name, None)
     os.environ.update(PYTHONUNBUFFERED="1", PYTHONFAULTHANDLER="1", HF_HUB_OFFLINE="1")
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # A process that hangs gets SIGABRT.
     os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
     os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", str(folder / "inductor"))
     paths = filter(None, os.getenv("PYTHONPATH", "").split(os.pathsep))

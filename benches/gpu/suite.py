@@ -10,7 +10,7 @@ from pathlib import Path
 
 from launch import Launcher, Variables
 from machine import ROOT, require
-from parts import Part
+from parts import InconclusiveError, Part
 
 #: The files in python/tests that use a real GPU if there is one. All their tiers run.
 TEST_FILES = [
@@ -48,6 +48,9 @@ def part(simulation: Variables, limit_s: float) -> Part:
         process = launcher.run(["tierkeep", "doctor", "--devices"], simulation)
         process.check()
         lines = process.output().splitlines()
-        return "; ".join(line for line in lines if line.lstrip().startswith("warning"))
+        warnings = "; ".join(line for line in lines if line.startswith("warning"))
+        if "not checked" in warnings:
+            raise InconclusiveError(warnings)
+        return warnings
 
     return Part("tests", {"pytest": tests, "doctor": doctor}, limit_s, width=2)
