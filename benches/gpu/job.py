@@ -191,7 +191,9 @@ def own_loop() -> list[Any]:
 
     if "RANK" in os.environ:  # Two ranks can share a GPU through gloo, but not through NCCL.
         torch.cuda.set_device(RANK if "nccl" in NAME else 0)
-        dist.init_process_group("gloo" if NAME == "ddp" else "nccl")
+        # The simulated NCCL rejects the tensors that DDP allocates in C++.
+        uses_gloo = NAME == "ddp" or (NAME == "nccl_ddp" and IS_SIMULATED)
+        dist.init_process_group("gloo" if uses_gloo else "nccl")
     model, loader = model_and_loader()
     if "ddp" in NAME:
         model = torch.nn.parallel.DistributedDataParallel(model)
