@@ -51,7 +51,9 @@ def planned(context: Context, saved: Any, like: Any, keys: Keys, *, in_place: bo
     is_dict = isinstance(saved, _markers.Mapping) and isinstance(like, dict)
     if is_dict and (add_moments := context.held.get(id(like.get("state")))):
         like = {**like, "state": add_moments(saved, keys)}
-    below = functools.partial(planned, context, in_place=in_place)
+    # The tensors of parameter groups are filled after the load, if at all (`_addresses`).
+    is_groups = keys[-1:] == ("param_groups",)
+    below = functools.partial(planned, context, in_place=in_place and not is_groups)
     return builder.make(saved, keys, like, below)
 
 
@@ -75,7 +77,9 @@ def _tensor(
     if "sharded" in facts and facts["shape"] == shape:
         return copies.sharded_like(saved, like, keys)
     make = builder.make(saved, keys)
-    return lambda: _tensors.placed_like(make(), like)
+    # A tensor with several paths, such as the rate of two parameter groups, stays one tensor.
+    placed = functools.cache(lambda: _tensors.placed_like(make(), like))
+    return context.placed.setdefault((key_of(saved, shape), id(like)), placed)
 
 
 def load_with_undo(

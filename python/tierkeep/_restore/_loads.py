@@ -28,6 +28,7 @@ from tierkeep._restore._backup import Backup
 from tierkeep._state import _encoded, _tree
 from tierkeep._state._rng import Rng
 from tierkeep._state.torch import _data_position
+from tierkeep._state.torch._addresses import Addresses, Surroundings
 from tierkeep._state.torch._copies import copied, counters, is_tensor_or_array
 from tierkeep._state.torch._named_optimizer import NamedOptimizer
 from tierkeep.errors import InvalidError, MismatchError, TierkeepError
@@ -70,6 +71,8 @@ class Load:
     #: The names to load, for a module: different paths may restore different parts of it.
     names: frozenset[str] = frozenset()
     has_begun: bool = False
+    #: The tensors that its optimizers and schedulers had before it loaded.
+    addresses: Addresses | None = None
 
 
 class Loads:
@@ -80,6 +83,7 @@ class Loads:
         self._loaded: list[Load] = []
         self._bytes_left = _OLD_BYTES_MAX
         self.backup = Backup()
+        self.surroundings = Surroundings()
         #: How many objects were found inside the states of other objects.
         self.nested = 0
         self._has_backup = self._is_overwritten = False
@@ -159,12 +163,15 @@ class Loads:
 
     def _load(self, row: Load) -> None:
         row.has_begun = True
+        row.addresses = Addresses(row.live, self.surroundings)
         if row.reload is None:
             row.load()
+            row.addresses.put_back(self.backup.add_undo if self._has_backup else None)
             return
         self._loaded.append(row)
         try:
             row.load()
+            row.addresses.put_back()
         except Exception as error:
             failed = [what for loads in reversed(self.group) for what in loads.undo()]
             raise _refused(row, error, list(dict.fromkeys(failed))) from error
@@ -195,6 +202,8 @@ def _put_back(row: Load) -> bool:
     try:
         row.old = copied(row.old, back=True)
         row.reload(row.old)
+        if row.addresses is not None:
+            row.addresses.after_undo()
     except Exception as error:
         if _is_unchanged(row):
             return True

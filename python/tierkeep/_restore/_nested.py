@@ -18,7 +18,7 @@ from typing import Any
 
 from tierkeep._restore._loads import Loads, is_same, state_of
 from tierkeep._state import _tree, _types
-from tierkeep._state.torch._copies import copied, counters
+from tierkeep._state.torch._copies import cloned, counters
 from tierkeep.errors import InvalidError
 
 _wrapping = threading.RLock()
@@ -40,7 +40,7 @@ def load(loads: Loads, live: Any, state: Any, loader: Callable[[Any], Any]) -> N
     def as_dict(one: Any) -> Any:
         if loads.is_pending(one):
             raise TypeError(f"expected a dict, but the state has a {type(one).__name__}")
-        dicts[id(one)] = _mapped(copied(copied(one.state_dict()), back=True), as_dict)
+        dicts[id(one)] = _mapped(cloned(one.state_dict()), as_dict)
         return dicts[id(one)]
 
     def load_inner(method: Any, one: Any, given: Any, *rest: Any, **options: Any) -> Any:

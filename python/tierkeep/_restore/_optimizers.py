@@ -233,7 +233,10 @@ class Optimizers:
                 (*keys, "param_groups", number, "lr")
             ):
                 continue
-            rate = _rates.kept(live, index, group, rows[number])
+            # A rate may be a tensor, which must be read now.
+            rates = [rows[number].get(name) for name in ("initial_lr", "lr")]
+            initial, lr = self._context.shards.new_builder().build(rates, keys, None)
+            rate = _rates.kept(live, index, group, {"initial_lr": initial, "lr": lr})
             if rate is not None:
                 self._rates.append(rate)
 

@@ -29,6 +29,7 @@ from tierkeep._state import _jax, _markers, _nnx, _script, _tree
 from tierkeep._state._paths import Exclude, Include, Keys, place
 from tierkeep._state._rng import Rng, imported_states
 from tierkeep._state.torch import _fsdp1
+from tierkeep._state.torch._addresses import Surroundings
 from tierkeep._state.torch._data_position import WorldSizes
 from tierkeep._tierkeep import Found, split_path
 
@@ -207,6 +208,7 @@ def planned(found: Found, state: Any, options: RestoreOptions) -> tuple[Plan, Ma
     def plan_of(tree: Any, others: dict[int, _merge.Table] | None) -> tuple[Plan, Make]:
         plan = Plan(found, options, job, others)
         plan.loads.numbers, plan.record, plan.context.state = numbers, record, state
+        plan.loads.surroundings = Surroundings(state, record.replaced if record else None)
         if record is not None:
             builder = plan.context.builder
             builder.strides, builder.requires_grad = record.strides, set(record.requires_grad)

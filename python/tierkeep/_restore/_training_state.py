@@ -52,7 +52,8 @@ class Move(NamedTuple):
         if "groups" in changes:
             changes["groups"] = self._moved(changes["groups"])
         values, params = self._moved(record.values), self._moved(record.params)
-        return record._replace(values=values, params=params, trainable=changes)
+        replaced = self._moved(record.replaced or {})
+        return record._replace(values=values, params=params, trainable=changes, replaced=replaced)
 
     def _moved(self, by_path: dict[str, Any]) -> dict[str, Any]:
         moved = {}

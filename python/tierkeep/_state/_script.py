@@ -36,6 +36,7 @@ from tierkeep._state._paths import Keys, place
 from tierkeep._state._rng import Rng, checksums, separate
 from tierkeep._state.models._models import Models
 from tierkeep._state.torch import _data_position, _tensors, _wrappers
+from tierkeep._state.torch._addresses import Options
 from tierkeep._state.torch._trainable import Trainable
 from tierkeep._state.torch._trained import Base, Trained
 from tierkeep._tierkeep import join_path
@@ -108,6 +109,8 @@ class Record(NamedTuple):
     parent: Parent | None = None
     #: `Models.source_files`.
     source_files: dict[str, dict[str, str]] | None = None
+    #: `Options.replaced`.
+    replaced: dict[str, list[str]] | None = None
 
     def settings(self) -> Values:
         """`values`, with the number of ranks that they were chosen for."""
@@ -212,6 +215,7 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
             loop=fields.get("progress", fields.get("loop")),
             trainable=members.get("trainable"),
             source_files=members.get("source_files"),
+            replaced=members.get("replaced"),
             parent=Parent(*map(parent.get, Parent._fields)) if parent else None,
             named=Named(*members["named"][:3]) if "named" in members else None,
         )
@@ -234,6 +238,8 @@ class Script:
         self.seeds: dict[str, int] = {}
         self._forms: int | None = None
         self._params, self._models = _Params(), Models()
+        self._options = Options()
+        self._replaced: dict[str, list[str]] = {}
         # Those of the current state, by the model's id.
         self._trained: dict[int, Trained] = {}
         self._stored: _Stored | _WithModels | None = None
@@ -288,6 +294,7 @@ class Script:
         if not self._has_begun:
             self._before = self._values = plain_values(state)
             self.seeds, self._forms = checksums(), loose_tensors(state)[0]
+            self._options = Options(state)
             self._models.find(state)
 
     def follow(self, state: Any) -> None:
@@ -310,6 +317,8 @@ class Script:
             self.record_settings(outdated, replaces=True)
         if (changes := self.trainable.changes(state)) != self._changes:
             self._changes, self._stored = changes, None
+        if (replaced := self._options.replaced()) != self._replaced:
+            self._replaced, self._stored = replaced, None
         if self._models.update(state):
             self._stored = None
         has_content = self.loop or self._inputs or self._params.names or self._models.records()
@@ -330,6 +339,7 @@ class Script:
                 **({"source_files": files} if (files := self._models.source_files()) else {}),
                 **({"inputs": self._inputs} if self._inputs else {}),
                 **({"trainable": self._changes} if self._changes else {}),
+                **({"replaced": self._replaced} if self._replaced else {}),
                 **({"branch_of": self._parent._asdict()} if self._parent else {}),
                 **({"rollbacks": sorted(self.rollbacks)} if self.rollbacks else {}),
             }

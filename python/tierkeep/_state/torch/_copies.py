@@ -47,6 +47,11 @@ def copied(tree: Any, back: bool = False) -> Any:
     return tree
 
 
+def cloned(tree: Any) -> Any:
+    """Like `copied`, with each tensor on its own device."""
+    return copied(copied(tree), back=True)
+
+
 def counters(tree: Any) -> Any:
     """Only the ints of a state, such as counters. Other values may not be comparable."""
     if isinstance(tree, dict):

@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from tierkeep._state import _types
+from tierkeep._state.torch._copies import cloned
 
 #: The lists in the state of a scheduler that have an item for each parameter group.
 PER_GROUP = frozenset(
@@ -37,11 +38,33 @@ def kept(optimizer: Any, index: int, group: dict[str, Any], saved: dict[str, Any
     one; else None.
     """
     values = (group.get("initial_lr"), saved.get("initial_lr"), saved.get("lr"))
-    if not all(isinstance(value, float | int) for value in values) or not values[1]:
+    if not all(map(_is_number, values)) or not values[1]:
         return None
     initial, before, lr = map(float, values)  # type: ignore[arg-type]
     limits = {name: value for name, value in group.items() if name in ("max_lr", "min_lr")}
-    return Rate(optimizer, index, initial, lr * initial / before, limits)
+    return Rate(optimizer, index, initial, lr * initial / before, cloned(limits))
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, float | int) or (_types.is_torch_tensor(value) and value.numel() == 1)
+
+
+def assigned(old: Any, value: Any) -> Any:
+    """What to store in place of the setting `old`. A tensor is changed in place, because a CUDA
+    graph or a compiled step may refer to it.
+    """
+    if not _types.is_torch_tensor(old):
+        return cloned(value)
+    if _types.is_torch_tensor(value):
+        old.detach().copy_(value.detach())
+    else:
+        old.detach().fill_(float(value))
+    return old
+
+
+def set_option(group: dict[str, Any], name: str, value: Any) -> None:
+    """Gives an option of a parameter group this value."""
+    group[name] = assigned(group.get(name), value)
 
 
 def current(optimizer: Any) -> list[Rate]:
@@ -65,7 +88,8 @@ def put(rates: list[Rate], schedulers: list[Any]) -> None:
     """Puts the rates into their parameter groups, and into the schedulers that change them."""
     for rate in rates:
         group = rate.optimizer.param_groups[rate.group]
-        group.update(rate.limits, initial_lr=rate.initial, lr=rate.lr)
+        for name, value in {**rate.limits, "initial_lr": rate.initial, "lr": rate.lr}.items():
+            set_option(group, name, value)
         for scheduler in schedulers:
             _put_into(scheduler, rate)
 
@@ -79,7 +103,7 @@ def _put_into(scheduler: Any, rate: Rate) -> None:
     for name, value in (("base_lrs", rate.initial), ("_last_lr", rate.lr)):
         values = getattr(scheduler, name, None)
         if isinstance(values, list) and rate.group < len(values):
-            values[rate.group] = value
+            values[rate.group] = assigned(values[rate.group], value)
     for inner in getattr(scheduler, "_schedulers", ()):
         _put_into(inner, rate)
 

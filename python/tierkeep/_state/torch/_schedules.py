@@ -15,7 +15,9 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from tierkeep._state import _tree
-from tierkeep._state.torch._copies import copied, counters
+from tierkeep._state.torch import _rates
+from tierkeep._state.torch._addresses import Addresses
+from tierkeep._state.torch._copies import cloned, counters
 from tierkeep.errors import InvalidError
 
 #: What training changes in the states of torch's schedulers.
@@ -128,9 +130,9 @@ def replay(schedules: list[Schedule], first_rates: list[Any]) -> None:
     position = _position(first.state_dict())
     calls = [getattr(one.live, "_step_count", None) for one in schedules]
     for one in schedules:
-        one.live.load_state_dict(copied(one.start))
+        load(one.live, cloned(one.start))
     for group, rate in zip(first.optimizer.param_groups, first_rates, strict=True):
-        set_option(group, "lr", rate)
+        _rates.set_option(group, "lr", rate)
     steps = position - _position(first.state_dict())
     is_of_step_only = is_of_torch(first) and type(first).__name__ in _OF_STEP_ONLY
     if steps > 1 and len(schedules) == 1 and is_of_step_only:
@@ -153,12 +155,11 @@ def replay(schedules: list[Schedule], first_rates: list[Any]) -> None:
             vars(one.live)["_step_count"] = count  # Accelerate also counts batches in it.
 
 
-def set_option(group: dict[str, Any], name: str, value: Any) -> None:
-    """A tensor is changed in place, because a compiled step may refer to it."""
-    if hasattr(group.get(name), "fill_"):
-        group[name].fill_(float(value))
-    else:
-        group[name] = copied(value)
+def load(scheduler: Any, state: State) -> None:
+    """Loads `state` into the tensors that the scheduler has."""
+    addresses = Addresses(scheduler)
+    scheduler.load_state_dict(state)
+    addresses.put_back()
 
 
 def _position(state: State) -> int:

@@ -17,7 +17,7 @@ from tierkeep._state import _tree, _types
 from tierkeep._state._paths import place
 from tierkeep._state._types import MISSING
 from tierkeep._state.torch import _optimizers, _rates, _reach, _schedules
-from tierkeep._state.torch._copies import copied
+from tierkeep._state.torch._copies import cloned
 from tierkeep._state.torch._schedules import Schedule
 
 #: The options of a parameter group that define its schedule. Training does not change them.
@@ -53,10 +53,10 @@ class Starts:
         optimizers, schedulers = _objects(state)
         for live in optimizers.values():
             if self.of(live) is None:
-                self._states[id(live)] = weakref.ref(live), copied(_options(live))
+                self._states[id(live)] = weakref.ref(live), cloned(_options(live))
         for live in schedulers.values():
             if self.of(live) is None and isinstance(start := _state_of(live), dict):
-                self._states[id(live)] = weakref.ref(live), copied(start)
+                self._states[id(live)] = weakref.ref(live), cloned(start)
         self._settings.update((one.path, list(one.of_script())) for one in self.tunings(state))
 
     @property
@@ -200,43 +200,44 @@ class Tuning:
         )
         replays = is_new and bool(self._stepped) and may_replay
         reductions = self._reductions(began) if replays and self._metric_driven else []
-        for index in range(min(len(self._groups), len(self._optimizer.param_groups))):
-            self._apply_options(index, paths, began)
+        # Several groups may share one tensor, so each step reads all rates before it writes any.
+        for index, old in enumerate(cloned(_options(self._optimizer))[: len(self._groups)]):
+            self._apply_options(index, old, paths, began)
         if replays:
             _schedules.replay(self._stepped, [group["lr"] for group in self._groups])
-        for group, factor in zip(self._optimizer.param_groups, reductions, strict=False):
-            _schedules.set_option(group, "lr", group["lr"] * factor)
+        groups = self._optimizer.param_groups
+        rates = [group["lr"] * factor for group, factor in zip(groups, reductions, strict=False)]
+        for group, rate in zip(groups, rates, strict=False):
+            _rates.set_option(group, "lr", rate)
         for one in self._metric_driven:
             self._apply_to_metric_driven(one, paths)
 
-    def _apply_options(self, index: int, paths: Collection[str], began: Values) -> None:
+    def _apply_options(
+        self, index: int, old: Values, paths: Collection[str], began: Values
+    ) -> None:
         group = self._optimizer.param_groups[index]
         for name, value in self._groups[index].items():
             path = self._path(index, name)
             # The script may create its scheduler only after the restore.
             is_initial = name == "lr" and _plain(group.get("initial_lr", ())) == began.get(path)
             if path in paths and (name == "initial_lr" or is_initial):
-                self._scale_rate(index, value)
+                self._scale_rate(index, old, value)
             elif path in paths:
-                _schedules.set_option(group, name, value)
+                _rates.set_option(group, name, value)
             elif type(value) in (tuple, list):  # A scheduler may change another item of `betas`.
                 items = list(group.get(name, value))
                 changed = [at for at in range(len(items)) if f"{path}/{at}" in paths]
                 for at in changed:
-                    items[at] = copied(value[at])
+                    items[at] = _rates.assigned(items[at], value[at])
                 if changed:
                     group[name] = type(value)(items)
 
-    def _scale_rate(self, index: int, initial: Any) -> None:
+    def _scale_rate(self, index: int, old: Values, initial: Any) -> None:
         """All that can be done for a schedule that is not replayed."""
-        group = self._optimizer.param_groups[index]
-        old = float(group.get("initial_lr", 0))
-        lr = group["lr"] * float(initial) / old if old else initial
-        rate = _rates.Rate(self._optimizer, index, copied(initial), lr, {})
-        live = group["lr"]
+        before = float(old.get("initial_lr", 0))
+        lr = old["lr"] * float(initial) / before if before else initial
+        rate = _rates.Rate(self._optimizer, index, initial, lr, {})
         _rates.put([rate], [one.live for one in self._schedules])
-        group["lr"] = live
-        _schedules.set_option(group, "lr", lr)
 
     def _reductions(self, began: Values) -> list[float]:
         """For each group, the factor by which training has lowered the rate of the old schedule."""
@@ -256,10 +257,10 @@ class Tuning:
         names = {path.removeprefix(f"{schedule.path}/").partition("/")[0] for path in paths}
         if "mode" in names:
             names.add("best")  # The old one is the best in the other direction.
-        state.update({name: copied(start[name]) for name in names & start.keys()})
+        state.update({name: cloned(start[name]) for name in names & start.keys()})
         if "_last_lr" in state:
-            state["_last_lr"] = [copied(group["lr"]) for group in self._optimizer.param_groups]
-        schedule.live.load_state_dict(state)
+            state["_last_lr"] = [cloned(group["lr"]) for group in self._optimizer.param_groups]
+        _schedules.load(schedule.live, state)
 
     def _values(self, groups: Groups, states: list[Any]) -> Values:
         values: Values = {}
