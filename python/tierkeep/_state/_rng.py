@@ -20,7 +20,9 @@ from tierkeep._state import _encoded
 
 logger = logging.getLogger("tierkeep")
 
-# The state of a CUDA generator is its seed, followed by its offset, which is 0 until it is used.
+#: The kinds of GPUs. Each is a module of torch, and the key of its generators in a saved `Rng`.
+GPU_KINDS = ("cuda", "xpu")
+# The state of a GPU's generator is its seed, followed by its offset, which is 0 until it is used.
 _OFFSET_BYTES = 8
 
 _EARLIER = contextvars.ContextVar[dict[str, Any] | None]("earlier", default=None)
@@ -29,7 +31,7 @@ _EARLIER = contextvars.ContextVar[dict[str, Any] | None]("earlier", default=None
 class Rng:
     """Saves and restores the global random number generators of the process. These are Python's
     generator and, if the script has imported these libraries, the generators of numpy and torch (on
-    the CPU and on every CUDA device).
+    the CPU and on every CUDA or XPU device).
 
     Put an `Rng` into the state, as in `{"model": model, "rng": tierkeep.Rng()}`. tierkeep restores
     the `Rng` last, because restoring other objects may draw random numbers. An `Rng` does not cover
@@ -42,7 +44,7 @@ class Rng:
 
     With `ranks=[0]`, the checkpoint has only the generators of rank 0, so the other ranks resume
     from those. If your script has passed the same seed to `torch.manual_seed` on ranks 0 and 1,
-    rank 1 gets a copy of rank 0's generators, and applies the CUDA generator's state to its own
+    rank 1 gets a copy of rank 0's generators, and applies the GPU generator's state to its own
     GPU. If the seeds differ, tierkeep derives a new sequence for rank 1, so that the two ranks
     still draw different numbers.
     """
@@ -54,7 +56,7 @@ class Rng:
         return imported_states() | (_EARLIER.get() or {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restores the generators, except for CUDA devices that this process lacks. The current
+        """Restores the generators, except for GPUs that this process lacks. The current
         device gets the state of the device that was current in the save.
         """
         python = state["python"]
@@ -68,7 +70,8 @@ class Rng:
         if "torch" in state:
             torch = importlib.import_module("torch")
             torch.set_rng_state(state["torch"].cpu())
-            self._load_cuda(torch, state.get("cuda", []), state.get("cuda_device"))
+            for kind in filter(state.get, GPU_KINDS):
+                _load_gpus(kind, state[kind], state.get(f"{kind}_device"))
 
     def load_for_rank(self, state: dict[str, Any], rank: int) -> None:
         """Seeds the generators of a rank that has no state in the checkpoint. The seed comes from
@@ -86,7 +89,7 @@ class Rng:
             halves = [seed & 0xFFFFFFFF, seed >> 32]
             importlib.import_module("numpy").random.seed(halves)
         if "torch" in state:
-            # This also seeds the CUDA devices.
+            # This also seeds the GPUs.
             importlib.import_module("torch").manual_seed(seed)
 
     @staticmethod
@@ -98,30 +101,6 @@ class Rng:
         saved = torch.Generator()
         saved.set_state(state["torch"].cpu())
         return bool(saved.initial_seed() != torch.initial_seed())
-
-    @staticmethod
-    def _load_cuda(torch: Any, states: list[Any], saved_device: int | None) -> None:
-        if not states:
-            return
-        devices = torch.cuda.device_count()
-        if devices < len(states):
-            # A job with fewer devices in each process may go on: it is no
-            # longer the same job anyway.
-            logger.info(
-                "random numbers of %d CUDA devices were saved, this process has %d: restore leaves "
-                "out those of the other devices",
-                len(states),
-                devices,
-            )
-        by_device = dict(enumerate(states[:devices]))
-        if saved_device is not None and (current := _current_device(torch)) is not None:
-            by_device[current] = states[saved_device]
-        if not torch.cuda.is_initialized() and torch.cuda.is_available():
-            # Or torch would queue these states, and apply the script's earlier seed after them.
-            with contextlib.suppress(RuntimeError):  # The script cannot use CUDA either.
-                torch.cuda.init()
-        for device, state in by_device.items():
-            torch.cuda.set_rng_state(state.cpu(), device)
 
     def __repr__(self) -> str:
         return "Rng()"
@@ -138,9 +117,9 @@ def imported_states() -> dict[str, Any]:
     torch = module_if_has("torch", "get_rng_state", "cuda")
     if torch is not None:
         state["torch"] = torch.get_rng_state()
-        if torch.cuda.is_initialized():
-            state["cuda"] = torch.cuda.get_rng_state_all()
-            state["cuda_device"] = _current_device(torch)
+        for kind, gpus in gpus_in_use(torch).items():
+            state[kind] = gpus.get_rng_state_all()
+            state[f"{kind}_device"] = _current_device(gpus)
     return state
 
 
@@ -195,45 +174,78 @@ def is_generator(value: Any) -> bool:
 def for_other_rank(state: dict[str, Any]) -> dict[str, Any]:
     """Adapts the state of an `Rng` for a rank that did not save it.
 
-    A process has a generator for each visible CUDA device, but only those of its own devices
-    advance. This rank uses other devices than the rank that saved, and need not have made one of
-    them current. So the unused generators get the position of the used ones.
+    A process has a generator for each visible GPU, but only those of its own devices advance. This
+    rank uses other devices than the rank that saved, and need not have made one of them current. So
+    the unused generators get the position of the used ones.
     """
-    saved = state.get("cuda", [])
-    used = [one for one in saved if _as_bytes(one)[-_OFFSET_BYTES:].any()]
-    if not used:
-        return state
+    for kind in GPU_KINDS:
+        if used := [one for one in state.get(kind, []) if _as_bytes(one)[-_OFFSET_BYTES:].any()]:
+            states = _spread(kind, state[kind], used, state.get(f"{kind}_device"))
+            state = {**state, kind: states, f"{kind}_device": None}
+    return state
+
+
+def _spread(kind: str, saved: list[Any], used: list[Any], saved_device: int | None) -> list[Any]:
     torch = sys.modules["torch"]
+    gpus = getattr(torch, kind)
     states = [
         one if any(one is other for other in used) else used[device % len(used)]
         for device, one in enumerate(saved)
     ]
-    states += [used[device % len(used)] for device in range(len(saved), torch.cuda.device_count())]
-    saved_device, current = state.get("cuda_device"), _current_device(torch)
-    if saved_device is not None and current is not None:
+    states += [used[device % len(used)] for device in range(len(saved), gpus.device_count())]
+    if saved_device is not None and (current := _current_device(gpus)) is not None:
         states[current] = states[saved_device]
-    if torch.cuda.is_initialized():
-        # The script may have given each rank its own seed with `torch.cuda.manual_seed`.
-        for device, live in enumerate(torch.cuda.get_rng_state_all()):
+    if gpus.is_initialized():
+        # The script may have given each rank its own seed, as with `torch.cuda.manual_seed`.
+        for device, live in enumerate(gpus.get_rng_state_all()):
             seed, offset = (
                 _as_bytes(live)[:-_OFFSET_BYTES],
                 _as_bytes(states[device])[-_OFFSET_BYTES:],
             )
             states[device] = torch.cat([seed, offset]).view(live.dtype)
-    return {**state, "cuda": states, "cuda_device": None}
+    return states
+
+
+def _load_gpus(kind: str, states: list[Any], saved_device: int | None) -> None:
+    gpus = getattr(sys.modules["torch"], kind)
+    devices = gpus.device_count()
+    if devices < len(states):
+        # A job with fewer devices in each process may go on: it is no longer the same job anyway.
+        logger.info(
+            "random numbers of %d %s devices were saved, this process has %d: restore leaves "
+            "out those of the other devices",
+            len(states),
+            kind.upper(),
+            devices,
+        )
+    by_device = dict(enumerate(states[:devices]))
+    if saved_device is not None and (current := _current_device(gpus)) is not None:
+        by_device[current] = states[saved_device]
+    if not gpus.is_initialized() and gpus.is_available():
+        # Or torch would queue these states, and apply the script's earlier seed after them.
+        with contextlib.suppress(RuntimeError):  # The script cannot use these devices either.
+            gpus.init()
+    for device, state in by_device.items():
+        gpus.set_rng_state(state.cpu(), device)
+
+
+def gpus_in_use(torch: Any) -> dict[str, Any]:
+    """The modules of torch, such as `torch.cuda`, for the kinds of GPUs that it has initialised."""
+    modules = {kind: getattr(torch, kind, None) for kind in GPU_KINDS}
+    return {kind: gpus for kind, gpus in modules.items() if gpus and gpus.is_initialized()}
 
 
 def _as_bytes(state: Any) -> Any:
     return state.view(sys.modules["torch"].uint8)
 
 
-def _current_device(torch: Any) -> int | None:
-    """The current CUDA device; None if there is none. Does not initialise CUDA."""
-    if not torch.cuda.is_initialized():
+def _current_device(gpus: Any) -> int | None:
+    """The current device of a module such as `torch.cuda`, or None. Does not initialise it."""
+    if not gpus.is_initialized():
         return None
     try:
-        return int(torch.cuda.current_device())
-    except (RuntimeError, AttributeError):  # No driver, or a build of torch without CUDA.
+        return int(gpus.current_device())
+    except (RuntimeError, AttributeError):  # No driver, or a build of torch without these devices.
         return None
 
 
@@ -264,10 +276,11 @@ def positions(seeds: dict[str, int]) -> dict[str, tuple[int, int]]:
     if "torch" in states:
         seed = sys.modules["torch"].initial_seed()
         found["torch"] = (seed, zlib.crc32(bytes(states["torch"].tolist())))
-    if cuda := [bytes(_as_bytes(one).tolist()) for one in states.get("cuda", [])]:
+    for kind in filter(states.get, GPU_KINDS):
+        each = [bytes(_as_bytes(one).tolist()) for one in states[kind]]
         # Ranks use different devices, so the generator that has advanced most stands for all.
-        used = max(cuda, key=lambda one: int.from_bytes(one[-_OFFSET_BYTES:], "little"))
-        found["cuda"] = (zlib.crc32(used[:-_OFFSET_BYTES]), zlib.crc32(used))
+        used = max(each, key=lambda one: int.from_bytes(one[-_OFFSET_BYTES:], "little"))
+        found[kind] = (zlib.crc32(used[:-_OFFSET_BYTES]), zlib.crc32(used))
     return found
 
 

@@ -34,9 +34,9 @@ def training_state(
                 train(state, batch)
 
     The result is a dict with the keys `model`, `optim`, `scheduler`, `loader` and `rng`. The entry
-    `rng` covers the random number generators of Python, NumPy, PyTorch and CUDA. The optimizer's
-    state is stored by parameter name (see `OptimizerState`), so you can restore it with another
-    device mesh, number of ranks or pipeline split.
+    `rng` covers the random number generators of Python, NumPy and PyTorch, also on GPUs. The
+    optimizer's state is stored by parameter name (see `OptimizerState`), so you can restore it with
+    another device mesh, number of ranks or pipeline split.
 
     You can switch an existing run between this function's result and a plain state such as
     `{"model": model, "optimizer": optimizer}`. A checkpoint of either form restores into the other,

@@ -16,7 +16,7 @@ from typing import Any
 
 from tierkeep._job.loaders.parts import parts_of
 from tierkeep._state import _data_libraries, _encoded, _tree
-from tierkeep._state._rng import is_generator, plain
+from tierkeep._state._rng import gpus_in_use, is_generator, plain
 from tierkeep._state._variables import attributes
 
 #: Plain states by name. The name of a generator of the data is its path, and begins with a dot.
@@ -92,9 +92,8 @@ class Generators:
             found["numpy"] = _encoded.Accessors(lambda: module.get_state(False), module.set_state)
         if torch := sys.modules.get("torch"):
             found["torch"] = _encoded.Accessors(torch.get_rng_state, torch.set_rng_state)
-            if torch.cuda.is_initialized():  # A wrapper may augment on the GPU.
-                cuda = torch.cuda
-                found["cuda"] = _encoded.Accessors(cuda.get_rng_state, cuda.set_rng_state)
+            for kind, gpus in gpus_in_use(torch).items():  # A wrapper may augment on the GPU.
+                found[kind] = _encoded.Accessors(gpus.get_rng_state, gpus.set_rng_state)
         return found | {name: _encoded.accessors(one) for name, one in self.own().items()}
 
 

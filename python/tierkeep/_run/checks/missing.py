@@ -23,7 +23,7 @@ from typing import Any
 from tierkeep._base.settings._versions import module_if_has
 from tierkeep._run.checks.base import Check, Facts, Saved
 from tierkeep._state import _encoded, _tree, _types, _variables
-from tierkeep._state._rng import Rng, plain
+from tierkeep._state._rng import Rng, gpus_in_use, plain
 from tierkeep._state._variables import attributes, kind_of
 from tierkeep._state.torch import _data_position
 
@@ -298,8 +298,9 @@ def _global_generators() -> dict[str, tuple[Any, Any]]:
         found["numpy.random"] = None, plain(numpy.get_state(legacy=False))
     if torch := _types.torch_if_imported():
         found["torch"] = torch.initial_seed(), plain(torch.get_rng_state())
-        for index, one in enumerate(torch.cuda.default_generators):
-            found[f"cuda:{index}"] = one.initial_seed(), plain(one.get_state())
+        for kind, gpus in gpus_in_use(torch).items():
+            for index, one in enumerate(gpus.default_generators):
+                found[f"{kind}:{index}"] = one.initial_seed(), plain(one.get_state())
     return found
 
 

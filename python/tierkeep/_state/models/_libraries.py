@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from tierkeep._state._rng import Rng
+from tierkeep._state._rng import GPU_KINDS, Rng
 from tierkeep._state.models._compat import as_in_files, fp32_patterns, without_tied
 from tierkeep._state.models._kinds import adapters_of, base_of, is_transformer, source_of
 from tierkeep._state.models._trace import Json, ReadableIndices, Trace, sources
@@ -186,7 +186,7 @@ def _from_config(live: Any) -> Any:
     except Exception:  # The constructor needs more than a config.
         return live
     finally:
-        Rng().load_state_dict({key: numbers[key] for key in numbers if key != "cuda"})
+        Rng().load_state_dict({key: numbers[key] for key in numbers if key not in GPU_KINDS})
     # `add_pooling_layer=False` is not in the config.
     if getattr(live, "pooler", True) is None:
         model.pooler = None
