@@ -136,7 +136,8 @@ class Addresses:
         overlapping = _overlapping([*self._around.tensors, *held, *olds, *news])
         was_live = {*map(id, self._around.tensors), *map(id, self._old.values())}
         sources: dict[int, Any] = {}
-        by_path, by_id = {}, {}
+        by_path: dict[Keys, Any] = {}
+        by_id: dict[int, Any] = {}
         for path, (old, new) in pairs.items():
             is_tied = not is_undo and _GROUPS not in path and id(new) in by_id
             if id(old) in sources:
@@ -196,7 +197,7 @@ def _walk(roots: list[Any], change: Callable[[Keys, Any], Any]) -> None:
                 # `==` of a tensor is no comparison of keys.
                 name = key if type(key) in (str, int) else id(key)
                 # `defaults` has the same rate as the groups, and no loader changes it.
-                is_skipped = name == "defaults" and path[-1] is _OPTIMIZER
+                is_skipped = name == "defaults" and path[-1:] == (_OPTIMIZER,)
                 if not is_skipped and (result := visit(value, (*path, name))) is not value:
                     new[key], is_changed = result, True
             return tuple(new) if is_changed and type(live) is tuple else live
@@ -213,11 +214,11 @@ def _walk(roots: list[Any], change: Callable[[Keys, Any], Any]) -> None:
 
 def _is_inside(path: Keys) -> bool:
     """Whether the path is in an optimizer or a scheduler."""
-    return len(path) > 1 and path[1] is not None
+    return len(path) > 1 and path[1] in (_OPTIMIZER, _SCHEDULER)
 
 
 def _is_param(path: Keys) -> bool:
-    return path[-2] == "params"
+    return bool(path[-2] == "params")
 
 
 def _form(tensor: Any) -> Any:
