@@ -311,3 +311,100 @@ def test_captured_graph_follows_its_scheduler_after_a_restore(run: Path) -> None
     train_first(first)
     train_second(second)
     assert torch.equal(second["model"].weight, first["model"].weight)
+
+
+# -- tensors that training creates -----------------------------------------------------------
+
+
+class Average:
+    def __init__(self) -> None:
+        self.values: Any = None
+
+    def state_dict(self) -> State:
+        return {"values": self.values}
+
+    def load_state_dict(self, state: State) -> None:
+        self.values = state["values"]
+
+
+def fresh(device: str) -> State:
+    model = torch.nn.Linear(2, 2, device=device)
+    optimizer = torch.optim.Optimizer(model.parameters(), {})
+    return {"model": model, "optimizer": optimizer, "average": Average(), "queue": [], "best": None}
+
+
+def create(state: State) -> None:
+    """Adds a tensor on the model's device and one on the CPU to each kind of place."""
+    weight = state["model"].weight
+
+    def pair() -> State:
+        return {"near": torch.full((2,), 3.0, device=weight.device), "host": torch.full((2,), 4.0)}
+
+    state["optimizer"].param_groups[0].update(pair())
+    state["optimizer"].state[weight].update(pair())
+    state["average"].values, state["best"] = pair(), pair()
+    state["queue"].append(pair())
+
+
+def created(state: State) -> set[tuple[str, str]]:
+    optimizer = state["optimizer"]
+    pairs = [optimizer.param_groups[0], optimizer.state[state["model"].weight]]
+    pairs += [state["average"].values, state["best"], *state["queue"]]
+    assert [(one["near"].tolist(), one["host"].tolist()) for one in pairs] == [([3, 3], [4, 4])] * 5
+    return {(str(one["near"].device), str(one["host"].device)) for one in pairs}
+
+
+def test_created_tensors_return_to_their_devices(run: Path, gpu: str) -> None:
+    save(run, fresh(gpu), create)
+    assert created(restore(run, fresh(gpu))) == {("cuda:0", "cpu")}
+    assert tierkeep.load(run)["best"]["near"].is_cpu
+
+
+def test_created_tensors_follow_a_model_that_is_now_on_the_cpu(run: Path, gpu: str) -> None:
+    save(run, fresh(gpu), create)
+    assert created(restore(run, fresh("cpu"))) == {("cpu", "cpu")}
+
+
+def test_created_tensor_keeps_its_ties_and_attributes(run: Path, gpu: str) -> None:
+    tensor = torch.ones(2, 3, device=gpu).t().requires_grad_()
+    save(run, {"late": None}, lambda state: state.update(late=[tensor, tensor]))
+    one, other = restore(run, {"late": None})["late"]
+    assert one is other
+    assert (one.device, one.stride()) == (tensor.device, (1, 3))
+    assert one.requires_grad
+    assert one.is_leaf
+
+
+@pytest.mark.skipif(HAS_GPU, reason="it needs four simulated devices, and then none")
+def test_created_tensors_go_to_the_device_that_the_rank_has_now(run: Path) -> None:
+    with simulated(4):
+        save(run, fresh("cuda:0"), create)
+    with simulated(4) as cuda:
+        assert created(restore(run, fresh("cuda:3"))) == {("cuda:3", "cpu")}
+        assert cuda.contexts == {3}
+    assert created(restore(run, fresh("cpu"))) == {("cpu", "cpu")}
+
+
+@pytest.mark.skipif(HAS_GPU, reason="it needs four simulated devices, and then none")
+@pytest.mark.slow
+def test_without_a_model_other_ranks_use_their_current_device(run: Path) -> None:
+    with simulated(4):
+        save(run, {"late": None}, lambda state: state.update(late=torch.ones(1, device="cuda:1")))
+        with tierkeep.Checkpointer(run, rank=0, world_size=2, ranks=[0]) as first:
+            assert str(first.restore({"late": None}).state["late"].device) == "cuda:1"
+            torch.cuda.set_device(3)
+            with tierkeep.Checkpointer(run, rank=1, world_size=2, ranks=[0]) as second:
+                assert str(second.restore({"late": None}).state["late"].device) == "cuda:3"
+    assert restore(run, {"late": None})["late"].is_cpu
+
+
+def test_state_on_the_cpu_beside_a_parameter_on_the_gpu_keeps_its_address(
+    run: Path, gpu: str
+) -> None:
+    first, second = fresh(gpu), fresh(gpu)
+    save(run, first, create)
+    create(second)
+    host = second["optimizer"].state[second["model"].weight]["host"].zero_()
+    restore(run, second)
+    assert second["optimizer"].state[second["model"].weight]["host"] is host
+    assert host.tolist() == [4, 4]

@@ -76,7 +76,7 @@ def _tensor(
         return lambda: like
     if "sharded" in facts and facts["shape"] == shape:
         return copies.sharded_like(saved, like, keys)
-    make = builder.make(saved, keys)
+    make = builder.make(saved, keys, like)
     # A tensor with several paths, such as the rate of two parameter groups, stays one tensor.
     placed = functools.cache(lambda: _tensors.placed_like(make(), like))
     return context.placed.setdefault((key_of(saved, shape), id(like)), placed)

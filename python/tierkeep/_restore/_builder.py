@@ -20,6 +20,7 @@ from tierkeep._state import _encoded, _gaps, _jax, _markers, _pickles, _tree, _t
 from tierkeep._state._paths import Exclude, Keys, place
 from tierkeep._state._types import MISSING, is_torch_tensor
 from tierkeep._state.torch import _tensors
+from tierkeep._state.torch._placement import Placement
 from tierkeep._tierkeep import plain_values
 from tierkeep.errors import InvalidError, TierkeepError, UnavailableError
 
@@ -94,6 +95,10 @@ class Builder:
         self.strides: Mapping[str, list[int]] = {}
         #: The names of the tensors that are trained, but are no parameters.
         self.requires_grad: Container[str] = ()
+        #: Chooses the device of a tensor that replaces no live one.
+        self.placement = Placement()
+        #: Maps the id of a tensor in `made` to its copy on that device.
+        self._moved: dict[int, Any] = {}
         #: The paths of saved objects that come back as their plain state.
         self.not_created: list[Keys] = []
         #: Called before a tensor gets new memory.
@@ -161,7 +166,7 @@ class Builder:
                 self.not_created.append(keys)
             return self.make(saved.tree, keys, like, below)
         if isinstance(saved, _markers.Tensor) and not self.is_mixed(saved):
-            return self.make_tensor(saved, keys)
+            return (self.make_tensor if _tree.is_tensor(like) else self.make_placed)(saved, keys)
         kind = _encoded.kind_of(saved)
         if kind is _encoded.ShardedSubclass or isinstance(saved, _markers.Tensor):
             tensor = self.unsharded(saved, keys)
@@ -213,7 +218,7 @@ class Builder:
         values = live.values() if isinstance(live, Mapping) else live
         if self._exclude.may_match_below(keys) or not _tree.are_scalars(values):
             return None
-        is_new = self.has_shortcut and not live
+        is_new = self.has_shortcut and not live and not self.placement.has_gpu
 
         def make(saved: Any, fields: list[Any] | None = None) -> Any:
             kind = type(saved)
@@ -308,6 +313,19 @@ class Builder:
             return arrays[key]
 
         return make
+
+    def make_placed(self, saved: _markers.Tensor, keys: Keys) -> Make:
+        """Like `make_tensor`, on the device that `placement` chooses."""
+        make = self.make_tensor(saved, keys)
+        if (device := self.placement.device(saved)) is None:
+            return make
+
+        def move() -> Any:
+            if id(memory := make()) not in self._moved:
+                self._moved[id(memory)] = _tensors.moved(memory, device)
+            return self._moved[id(memory)]
+
+        return move
 
     def fresh(self, saved: _markers.Tensor, keys: Keys) -> Any:
         """New memory for a tensor. All names of a tied tensor share it."""

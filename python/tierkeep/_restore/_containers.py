@@ -129,7 +129,7 @@ class Containers:
         if not is_tensor(live):
             if live is not MISSING:
                 self._missing(live, keys)
-            return self._builder.make_tensor(saved, keys)
+            return self._builder.make_placed(saved, keys)
         if _jax.is_key(live):  # The script saved `jax.random.key_data(key)`.
             return self._match_key(_jax.key_impl(live), saved, live, keys)
         is_changed = keys in self._context.job.as_created and self._is_changed(saved, live, keys)

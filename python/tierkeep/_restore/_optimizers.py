@@ -39,6 +39,9 @@ class Optimizers:
         self._rates: list[_rates.Rate] = []
         #: The optimizers whose parameter groups are not in their saved positions, by id.
         self._regrouped: dict[int, Any] = {}
+        #: The moments that were saved from the CPU beside a parameter on a GPU, as the optimizer,
+        #: the parameter, the name, and the live moment or None.
+        self._offloaded: list[tuple[Any, Any, Any, Any]] = []
         self.reached = _reached.Reached(context, self.match)
         #: The paths of the optimizers that were saved with inner ones, which have no names.
         self._ordered: set[Keys] = set()
@@ -113,6 +116,8 @@ class Optimizers:
         """Called after all objects have loaded."""
         restored = [rate for one in self._regrouped.values() for rate in _rates.current(one)]
         _rates.put(restored + self._rates, self._schedulers)
+        for row in self._offloaded:
+            _optimizers.return_to_cpu(*row)
         casts, replaced = set(self._context.copies.cast.values()), self._context.replaced
         for where, optimizer in self._optimizers.items():
             if casts:
@@ -329,10 +334,11 @@ class Optimizers:
         first = FirstMoments(optimizer)
         for index, of_param in rows.items():
             param = params.get(index)
-            if param is None or state.get(index) or not isinstance(of_param, _markers.Mapping):
+            if param is None or not isinstance(of_param, _markers.Mapping):
                 continue
             where = (*keys, "state", index)
-            if self._context.exclude(where):
+            offloaded = self._note_offloaded(of_param, optimizer, param)
+            if state.get(index) or self._context.exclude(where):
                 continue
             state[index] = {}
             # The moments of such a parameter get new memory on the CPU, like any other tensor.
@@ -341,9 +347,24 @@ class Optimizers:
                 if self._is_subclass(value, param, (*where, name)):
                     create = functools.partial(_first_moment, first, param, name)
                     state[index][name] = _sharded_subclasses.NewMoment(param, create)
-                elif not is_plain and name != "step" and isinstance(value, _markers.Tensor):
+                elif name == "step" or name in offloaded:
+                    continue
+                elif not is_plain and isinstance(value, _markers.Tensor):
                     like = _tensors.empty_like_param(param, *self._builder.entry(value, where))
                     state[index][name] = self._context.allocated[id(like)] = like
+
+    def _note_offloaded(self, saved: _markers.Mapping, optimizer: Any, param: Any) -> list[Any]:
+        """The names of the moments that must return to the CPU after the load."""
+        names = [
+            name
+            for name, value in saved.entries
+            if name != "step" and isinstance(value, _markers.Tensor)
+            if self._builder.placement.was_offloaded(value) and _tensors.is_dense(param)
+        ]
+        for name in names:
+            live = getattr(optimizer, "state", {}).get(param, {}).get(name)
+            self._offloaded.append((optimizer, param, name, live))
+        return names
 
     def _is_subclass(self, saved: Any, param: Any, keys: Keys) -> bool:
         """Whether a saved moment is sharded like `param`, and has shards with several parts."""

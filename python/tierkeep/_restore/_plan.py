@@ -31,6 +31,7 @@ from tierkeep._state._rng import Rng, imported_states
 from tierkeep._state.torch import _fsdp1
 from tierkeep._state.torch._addresses import Surroundings
 from tierkeep._state.torch._data_position import WorldSizes
+from tierkeep._state.torch._placement import Placement, param_devices
 from tierkeep._tierkeep import Found, split_path
 
 
@@ -212,6 +213,11 @@ def planned(found: Found, state: Any, options: RestoreOptions) -> tuple[Plan, Ma
         if record is not None:
             builder = plan.context.builder
             builder.strides, builder.requires_grad = record.strides, set(record.requires_grad)
+        if record is not None and record.devices:
+            is_same_rank = options.rank in (None, found.rank)
+            plan.context.builder.placement = Placement(
+                record.devices, record.param_devices, param_devices(state), is_same_rank
+            )
         tree = _rename.renamed(tree, options.rename)
         if move is not None:
             tree = plan.move(move, tree, state, of_loop)

@@ -37,6 +37,7 @@ from tierkeep._state._rng import Rng, checksums, separate
 from tierkeep._state.models._models import Models
 from tierkeep._state.torch import _data_position, _tensors, _wrappers
 from tierkeep._state.torch._addresses import Options
+from tierkeep._state.torch._placement import param_devices
 from tierkeep._state.torch._trainable import Trainable
 from tierkeep._state.torch._trained import Base, Trained
 from tierkeep._tierkeep import join_path
@@ -111,6 +112,10 @@ class Record(NamedTuple):
     source_files: dict[str, dict[str, str]] | None = None
     #: `Options.replaced`.
     replaced: dict[str, list[str]] | None = None
+    #: Maps each device to the names of its tensors outside modules (`attributes.rs`).
+    devices: dict[str, list[str]] | None = None
+    #: `_placement.param_devices`, from before the restore.
+    param_devices: list[str] | None = None
 
     def settings(self) -> Values:
         """`values`, with the number of ranks that they were chosen for."""
@@ -216,6 +221,8 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
             trainable=members.get("trainable"),
             source_files=members.get("source_files"),
             replaced=members.get("replaced"),
+            devices=json.loads(fields.get("devices", "{}")),
+            param_devices=members.get("param_devices"),
             parent=Parent(*map(parent.get, Parent._fields)) if parent else None,
             named=Named(*members["named"][:3]) if "named" in members else None,
         )
@@ -239,6 +246,7 @@ class Script:
         self._forms: int | None = None
         self._params, self._models = _Params(), Models()
         self._options = Options()
+        self._devices: list[str] | None = None
         self._replaced: dict[str, list[str]] = {}
         # Those of the current state, by the model's id.
         self._trained: dict[int, Trained] = {}
@@ -294,7 +302,7 @@ class Script:
         if not self._has_begun:
             self._before = self._values = plain_values(state)
             self.seeds, self._forms = checksums(), loose_tensors(state)[0]
-            self._options = Options(state)
+            self._options, self._devices = Options(state), param_devices(state)
             self._models.find(state)
 
     def follow(self, state: Any) -> None:
@@ -325,6 +333,8 @@ class Script:
         has_history = self.rollbacks or self._settings or self._changes or self._parent
         if self._before is None and not (has_content or has_history):
             return state
+        if self._devices is None:
+            self._devices = param_devices(state)
         if self._stored is None:
             values = (self._values | self._settings).items()
             members = {
@@ -340,6 +350,7 @@ class Script:
                 **({"inputs": self._inputs} if self._inputs else {}),
                 **({"trainable": self._changes} if self._changes else {}),
                 **({"replaced": self._replaced} if self._replaced else {}),
+                **({"param_devices": self._devices} if set(self._devices) - {"cpu"} else {}),
                 **({"branch_of": self._parent._asdict()} if self._parent else {}),
                 **({"rollbacks": sorted(self.rollbacks)} if self.rollbacks else {}),
             }

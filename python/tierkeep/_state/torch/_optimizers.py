@@ -256,6 +256,19 @@ def cast_moments(optimizer: Any, casts: Collection[tuple[str, str]]) -> None:
                 state[name] = value.to(param.dtype)
 
 
+def return_to_cpu(optimizer: Any, param: Any, name: Any, old: Any) -> None:
+    """Undoes the loader's move of a moment to the device of its parameter. `old` is the moment from
+    before the load, or None. If that was on a GPU, the script wants it there now.
+    """
+    moments = getattr(optimizer, "state", {}).get(param, {})
+    new, has_old = moments.get(name), _types.is_torch_tensor(old)
+    if not _types.is_torch_tensor(new) or new.is_cpu or (has_old and not old.is_cpu):
+        return
+    new = new.cpu()
+    # torch's loader has got the old tensor, filled in place, unless that could not take the value.
+    moments[name] = old if has_old and old.dtype == new.dtype and old.equal(new) else new
+
+
 def load_optimizer(optimizer: Any, tree: Any, where: str) -> None:
     """Loads `tree`, then undoes the casts of the loader to the parameters' dtype."""
     if loads_by_reference(optimizer) and is_standard(tree):

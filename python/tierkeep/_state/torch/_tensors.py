@@ -80,6 +80,14 @@ def placed_like(new: Any, live: Any) -> Any:
     return data
 
 
+def moved(new: Any, device: str) -> Any:
+    """A new tensor on another device. It stays a leaf, or a parameter."""
+    data = new.detach().to(device)
+    if isinstance(new, parameter := sys.modules["torch"].nn.Parameter):
+        return parameter(data, requires_grad=new.requires_grad)
+    return data.requires_grad_(new.requires_grad)
+
+
 def empty_strided(like: Any, strides: list[int]) -> Any:
     """New memory for a tensor with these strides. For a small view of a large tensor, only their
     order is kept.
