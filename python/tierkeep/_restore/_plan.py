@@ -29,7 +29,9 @@ from tierkeep._state import _jax, _markers, _nnx, _script, _tree
 from tierkeep._state._paths import Exclude, Include, Keys, place
 from tierkeep._state._rng import Rng, imported_states
 from tierkeep._state.torch import _fsdp1
+from tierkeep._state.torch._addresses import Surroundings
 from tierkeep._state.torch._data_position import WorldSizes
+from tierkeep._state.torch._placement import Placement, param_devices
 from tierkeep._tierkeep import Found, split_path
 
 
@@ -207,9 +209,15 @@ def planned(found: Found, state: Any, options: RestoreOptions) -> tuple[Plan, Ma
     def plan_of(tree: Any, others: dict[int, _merge.Table] | None) -> tuple[Plan, Make]:
         plan = Plan(found, options, job, others)
         plan.loads.numbers, plan.record, plan.context.state = numbers, record, state
+        plan.loads.surroundings = Surroundings(state, record.replaced if record else None)
         if record is not None:
             builder = plan.context.builder
             builder.strides, builder.requires_grad = record.strides, set(record.requires_grad)
+        if record is not None and record.devices:
+            is_same_rank = options.rank in (None, found.rank)
+            plan.context.builder.placement = Placement(
+                record.devices, record.param_devices, param_devices(state), is_same_rank
+            )
         tree = _rename.renamed(tree, options.rename)
         if move is not None:
             tree = plan.move(move, tree, state, of_loop)
