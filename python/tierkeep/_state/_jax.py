@@ -27,7 +27,7 @@ from concurrent import futures
 from typing import Any
 
 from tierkeep._base.settings._versions import module_if_has
-from tierkeep._state import _copy_check, _types
+from tierkeep._state import _copy_check, _jax_compat, _types
 from tierkeep._state._sharded import Box, Sharded
 from tierkeep.errors import InvalidError
 
@@ -251,11 +251,11 @@ def targets(live: Any, is_weak: bool = False) -> tuple[dict[Offset, Any], Callab
     """
     jax = if_imported()
     shape, dtype = tuple(live.shape), live.dtype
-    sharding, default = live.sharding, jax.sharding.SingleDeviceSharding(jax.local_devices()[0])
+    sharding, default = live.sharding, _jax_compat.on_device(jax.local_devices()[0])
     if isinstance(getattr(sharding, "mesh", None), jax.sharding.AbstractMesh):  # From `eval_shape`.
         if sharding.mesh.empty:
             sharding = None
-        elif (sharding := _on_current_mesh(sharding)) is None:
+        elif (sharding := _jax_compat.on_current_mesh(sharding)) is None:
             raise InvalidError(
                 "an abstract array has no devices: restore inside jax.set_mesh(mesh)"
             )
@@ -276,11 +276,11 @@ def targets(live: Any, is_weak: bool = False) -> tuple[dict[Offset, Any], Callab
     def make() -> Any:
         if is_free:
             return array(boxes.pop((0,) * len(shape)), is_weak)
-        on = functools.partial(jax.sharding.SingleDeviceSharding, memory_kind=sharding.memory_kind)
+        on = functools.partial(_jax_compat.on_device, memory_kind=sharding.memory_kind)
         parts = [jax.device_put(boxes[offset], on(device)) for device, offset in devices]
         boxes.clear()
         made = jax.make_array_from_single_device_arrays(shape, sharding, parts)
-        return _weak(made) if is_weak else made
+        return _jax_compat.weak(made) if is_weak else made
 
     return boxes, make
 
@@ -343,7 +343,7 @@ def array(memory: Any, is_weak: bool = False) -> Any:
     if _would_truncate(memory.dtype):
         return memory
     made = if_imported().device_put(memory)
-    return _weak(made) if is_weak else made
+    return _jax_compat.weak(made) if is_weak else made
 
 
 def abstract(like: Any, dtype: str, shape: tuple[int, ...]) -> Any:
@@ -354,13 +354,6 @@ def abstract(like: Any, dtype: str, shape: tuple[int, ...]) -> Any:
 
 def _would_truncate(dtype: Any) -> bool:
     return bool(if_imported().dtypes.canonicalize_dtype(dtype) != dtype)
-
-
-def _weak(strong: Any) -> Any:
-    """The same array with a weak type, such as JAX gives to the numbers of Python."""
-    # JAX has no public function for this.
-    convert = sys.modules["jax._src.lax.lax"]._convert_element_type  # noqa: SLF001
-    return convert(strong, strong.dtype, weak_type=True)
 
 
 # -- trees -----------------------------------------------------------------------------------
@@ -440,15 +433,3 @@ def path_key(entry: Any) -> Any:
             key = getattr(entry, name)
             return key if isinstance(key, str | int) else str(key)
     return str(entry)
-
-
-# -- differences between releases ------------------------------------------------------------
-
-
-def _on_current_mesh(sharding: Any) -> Any:
-    """`sharding` on the mesh of `set_mesh`; None if no mesh is set."""
-    module = sys.modules["jax"].sharding
-    get_mesh = getattr(module, "get_mesh", None) or sys.modules["jax._src.mesh"].get_concrete_mesh
-    if (mesh := get_mesh()) is None or mesh.empty:
-        return None
-    return module.NamedSharding(mesh, sharding.spec, memory_kind=sharding.memory_kind)

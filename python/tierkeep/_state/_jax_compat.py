@@ -1,0 +1,31 @@
+"""What differs between releases of JAX, and what JAX has no public function for.
+
+Call these only if the script has imported jax.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+
+def on_device(device: Any, memory_kind: str | None = None) -> Any:
+    """The sharding of an array on one device."""
+    module = sys.modules["jax"].sharding
+    make = getattr(module, "make_single_device_sharding", None) or module.SingleDeviceSharding
+    return make(device, memory_kind=memory_kind)
+
+
+def on_current_mesh(sharding: Any) -> Any:
+    """`sharding` on the mesh of `set_mesh`; None if no mesh is set."""
+    module = sys.modules["jax"].sharding
+    get_mesh = getattr(module, "get_mesh", None) or sys.modules["jax._src.mesh"].get_concrete_mesh
+    if (mesh := get_mesh()) is None or mesh.empty:
+        return None
+    return module.NamedSharding(mesh, sharding.spec, memory_kind=sharding.memory_kind)
+
+
+def weak(strong: Any) -> Any:
+    """The same array with a weak type, such as JAX gives to the numbers of Python."""
+    convert = sys.modules["jax._src.lax.lax"]._convert_element_type  # noqa: SLF001
+    return convert(strong, strong.dtype, weak_type=True)
