@@ -272,15 +272,17 @@ def targets(live: Any, is_weak: bool = False) -> tuple[dict[Offset, Any], Callab
             boxes[offset] = _aligned(_size(index, shape), dtype)
         devices.append((device, offset))
 
+    layout = _jax_compat.layout_of(live)  # `live` may be deleted before `make` is called.
+
     @functools.cache
     def make() -> Any:
         if is_free:
-            return array(boxes.pop((0,) * len(shape)), is_weak)
+            return _jax_compat.with_layout(array(boxes.pop((0,) * len(shape)), is_weak), layout)
         on = functools.partial(_jax_compat.on_device, memory_kind=sharding.memory_kind)
         parts = [jax.device_put(boxes[offset], on(device)) for device, offset in devices]
         boxes.clear()
         made = jax.make_array_from_single_device_arrays(shape, sharding, parts)
-        return _jax_compat.weak(made) if is_weak else made
+        return _jax_compat.with_layout(_jax_compat.weak(made) if is_weak else made, layout)
 
     return boxes, make
 

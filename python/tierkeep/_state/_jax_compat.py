@@ -29,3 +29,18 @@ def weak(strong: Any) -> Any:
     """The same array with a weak type, such as JAX gives to the numbers of Python."""
     convert = sys.modules["jax._src.lax.lax"]._convert_element_type  # noqa: SLF001
     return convert(strong, strong.dtype, weak_type=True)
+
+
+def layout_of(array: Any) -> Any:
+    """The order of the elements in device memory. None if an abstract array does not set it."""
+    if (found := getattr(array, "format", None)) is None:
+        found = getattr(array, "layout", None)
+    return found.layout if hasattr(found, "layout") else getattr(found, "device_local_layout", None)
+
+
+def with_layout(array: Any, layout: Any) -> Any:
+    """`array` with a result of `layout_of`. It is copied only if it has another layout."""
+    if layout is None or layout_of(array) in (layout, None):
+        return array
+    format_class = type(getattr(array, "format", None) or array.layout)
+    return sys.modules["jax"].device_put(array, format_class(layout, array.sharding))
