@@ -16,7 +16,7 @@ from tierkeep._restore._builder import Make, key_of
 from tierkeep._restore._context import Context
 from tierkeep._restore._copy_plan import facts_of
 from tierkeep._restore._loads import Load, Stage
-from tierkeep._state import _encoded, _jax, _markers, _omegaconf, _tree
+from tierkeep._state import _encoded, _jax, _jax_refs, _markers, _omegaconf, _tree
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._types import MISSING
 from tierkeep._state.torch import _stateful, _tensors
@@ -35,6 +35,8 @@ def planned(context: Context, saved: Any, like: Any, keys: Keys, *, in_place: bo
         return _sharded_subclasses.planned(context, saved, like, keys, in_place=False)
     if isinstance(saved, _markers.Tensor) and _tree.is_tensor(like):
         return _tensor(context, saved, like, keys, in_place)
+    if _encoded.kind_of(saved) is _encoded.Key and _jax_refs.is_ref(like):
+        return context.match(saved, like, keys, True)
     if isinstance(saved, _markers.Object) and _tree.is_node(like):
         return context.match(saved, like, keys, True)
     is_nested = isinstance(saved, _markers.Object) and _tree.is_object(like)

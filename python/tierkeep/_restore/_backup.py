@@ -9,8 +9,9 @@ import functools
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from tierkeep._state import _tree
+from tierkeep._state import _jax_refs, _tree
 from tierkeep._state.torch import _tensors
+from tierkeep._state.torch._copies import copied
 
 
 class Backup:
@@ -40,6 +41,9 @@ class Backup:
             old = dict(live) if isinstance(live, dict) else list(live)
             self.add_undo(functools.partial(_tree.refill, live, old))
         for live in tensors:
+            if _jax_refs.is_ref(live):
+                self.add_undo(functools.partial(copied, copied(live), back=True))
+                continue
             copy = _tensors.like(live)
             _tensors.copy(copy, live)
             self.add_undo(functools.partial(_tensors.copy, live, copy))

@@ -18,7 +18,7 @@ from tierkeep._restore._context import Context
 from tierkeep._restore._copy_plan import facts_of
 from tierkeep._restore._objects import Objects
 from tierkeep._restore._pickled import Pickled
-from tierkeep._state import _encoded, _gaps, _jax, _markers, _nnx, _omegaconf, _tree, _types
+from tierkeep._state import _encoded, _gaps, _jax, _jax_refs, _markers, _nnx, _omegaconf, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._tree import is_object, is_tensor
 from tierkeep._state._types import MISSING, is_copy
@@ -166,6 +166,8 @@ class Containers:
         fits = (facts["dtype"], facts["shape"]) == self._builder.entry(saved, keys)
         if (fits and facts.get("writable", True)) or self._context.copies.may_cast:
             return False
+        if _jax_refs.is_ref(live):
+            return False
         if hasattr(live, "detach"):
             return saved.lib == "torch" and _tensors.owns_memory(live)
         if saved.lib == "jax" or _jax.is_array(live):
@@ -174,7 +176,11 @@ class Containers:
 
     def _match_key(self, impl: str, data: Any, live: Any, keys: Keys) -> Make:
         make = self.match(data, _jax.key_data(live), keys, True)
-        return lambda: _encoded.Key(impl, make()).decode(live)
+        if not _jax_refs.is_ref(live):
+            return lambda: _encoded.Key(impl, make()).decode(live)
+        refs = self._context.copies.refs
+        refs.add(live)
+        return lambda: refs.write(live, _encoded.Key(impl, make()).decode(live), keys)
 
     def _match_encoded(self, saved: _markers.NamedTuple, live: Any, keys: Keys) -> Make:
         kind = _encoded.kind_of(saved)

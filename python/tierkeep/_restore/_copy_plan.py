@@ -16,7 +16,8 @@ from tierkeep._restore import _upload
 from tierkeep._restore._builder import Builder, Key, Make, Part, empty, key_of
 from tierkeep._restore._differences import Differences
 from tierkeep._restore._loads import Loads
-from tierkeep._state import _encoded, _jax, _markers, _sharded, _subclasses, _types
+from tierkeep._restore._refs import Refs
+from tierkeep._state import _encoded, _jax, _jax_refs, _markers, _sharded, _subclasses, _types
 from tierkeep._state._paths import Exclude, Keys, place
 from tierkeep._state.torch import _tensors
 from tierkeep._tierkeep import Found, are_disjoint, describe, match_plain
@@ -88,6 +89,8 @@ class CopyPlan:
         self.on_device: dict[Key, list[Any]] = {}
         #: The JAX arrays on accelerators.
         self.arrays: list[_upload.Array] = []
+        #: The mutable arrays of JAX.
+        self.refs = Refs()
         #: The live state, with the parts that are not restored. Without it, no array is deleted.
         self.state: Any = None
         #: Maps a `Key` to (address range, whether contiguous) of the live tensor that its bytes
@@ -166,7 +169,8 @@ class CopyPlan:
         self, saved: _markers.Tensor, live: Any, keys: Keys, may_free: bool = False
     ) -> Make:
         """Like `into`, for a JAX array or a `ShapeDtypeStruct`. Returns a function that makes a new
-        array, because JAX arrays are immutable. `may_free`: the restore no longer needs `live`.
+        array, because JAX arrays are immutable. A ref is filled in place, and that function returns
+        it. `may_free`: the restore no longer needs `live`.
         """
         if (facts := self.fits(saved, live, keys)) is not None and "cast_from" in facts:
             dtypes = f"saved as {facts['cast_from']}, in the state {facts['dtype']}"
@@ -174,7 +178,13 @@ class CopyPlan:
                 keys, f"{dtypes}: tierkeep casts tensors of torch, not arrays of JAX"
             )
         elif facts is not None:
-            boxes, make = _jax.targets(live, saved.is_weak)
+            boxes, new = _jax.targets(live, saved.is_weak)
+            make = result = functools.cache(new)
+            if _jax_refs.is_ref(live):
+                # Each new array is dropped as soon as the ref has its values.
+                self.refs.add(live)
+                result = functools.cache(lambda: self.refs.write(live, new(), keys))
+                make = functools.cache(lambda: _jax_refs.current(result()))
             shape, shards = tuple(live.shape), {}
             for offset, memory in boxes.items():
                 is_unsharded = tuple(memory.shape) == shape
@@ -187,7 +197,7 @@ class CopyPlan:
             else:
                 for key, memory in shards.items():
                     self._read_into(key, memory, describe(memory), keys)
-            return make
+            return result
         return lambda: live
 
     def _read_into(self, key: Key, live: Any, facts: dict[str, Any], keys: Keys) -> None:
@@ -411,6 +421,7 @@ class CopyPlan:
             *(live for _, lives in self.casts.values() for live in lives),
             *(live for live, _ in self.copies),
             *(_tensors.one_of_each(live, live) for live, _, _ in self.expanded),
+            *self.refs.planned.values(),
         ]
 
     def _turns(self, *, first: bool) -> Iterator[Sequence[tuple[Key, Any]]]:

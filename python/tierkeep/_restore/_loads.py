@@ -25,7 +25,7 @@ from typing import Any, cast
 from tierkeep._base import _advice
 from tierkeep._base._notes import add_note
 from tierkeep._restore._backup import Backup
-from tierkeep._state import _encoded, _tree
+from tierkeep._state import _encoded, _jax_refs, _tree
 from tierkeep._state._rng import Rng
 from tierkeep._state.torch import _data_position
 from tierkeep._state.torch._copies import copied, counters, is_tensor_or_array
@@ -260,7 +260,8 @@ def _bytes_of(tree: Any) -> int:
     size = 0
     for _, leaf in _tree.leaves(tree):
         with contextlib.suppress(Exception):  # A lazy or sparse tensor has no `nbytes`.
-            size += int(leaf.nbytes) if is_tensor_or_array(leaf) else 0
+            if is_tensor_or_array(leaf) or _jax_refs.is_ref(leaf):
+                size += int(_jax_refs.current(leaf).nbytes)
     return size
 
 

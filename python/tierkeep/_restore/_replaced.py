@@ -8,13 +8,14 @@ from typing import Any
 
 from tierkeep._restore._builder import Make
 from tierkeep._restore._context import Context
-from tierkeep._state import _jax, _markers, _variables
+from tierkeep._state import _jax, _jax_refs, _markers, _variables
 from tierkeep._state._paths import Keys, place
 
 
 def planned(context: Context, saved: Any, live: Any, keys: Keys) -> Make:
     """Plans `saved` if training or `allow_pickle` explains it. Otherwise records a difference."""
-    is_as_created, is_jax = keys in context.job.as_created, _jax.is_array(live)
+    is_ref, is_jax = _jax_refs.is_ref(live), _jax.is_array(live)
+    is_as_created = keys in context.job.as_created and not is_ref
     is_numpy = not is_jax and not hasattr(live, "detach")
     if saved is None and is_as_created:
         return lambda: None
@@ -22,7 +23,7 @@ def planned(context: Context, saved: Any, live: Any, keys: Keys) -> Make:
         # NumPy's arithmetic turns an array without dimensions into a scalar, and `jax.eval_shape`
         # turns a number into an abstract array.
         is_scalar = is_numpy and isinstance(saved, _markers.NumpyScalar)
-        is_abstract = is_jax and not hasattr(live, "devices")
+        is_abstract = is_jax and not is_ref and not hasattr(live, "devices")
         if is_scalar or is_abstract or (is_as_created and not getattr(live, "requires_grad", 0)):
             number = context.builder.leaf(saved, keys)
             if not is_jax:

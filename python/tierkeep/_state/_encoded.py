@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from tierkeep._state import _jax, _markers, _omegaconf, _subclasses, _types
+from tierkeep._state import _jax, _jax_refs, _markers, _omegaconf, _subclasses, _types
 from tierkeep.errors import InvalidError
 
 
@@ -209,6 +209,8 @@ def encode(value: Any, in_node: bool = False) -> Any:
     """
     if _jax.is_key(value):
         return Key(_jax.key_impl(value), _jax.key_data(value))
+    if _jax_refs.is_ref(value):
+        return _jax_refs.current(value)
     if _omegaconf.is_config(value):
         return _omegaconf.plain(value)
     if is_composite(value):

@@ -27,7 +27,7 @@ from concurrent import futures
 from typing import Any
 
 from tierkeep._base.settings._versions import module_if_has
-from tierkeep._state import _copy_check, _jax_compat, _types
+from tierkeep._state import _copy_check, _jax_compat, _jax_refs, _nnx, _types
 from tierkeep._state._sharded import Box, Sharded
 from tierkeep.errors import InvalidError
 
@@ -55,9 +55,10 @@ def if_imported() -> Any:
 
 
 def is_array(value: Any) -> bool:
-    """Whether `value` is an array of JAX, or the abstract form of one."""
-    jax = if_imported()
-    return jax is not None and isinstance(value, jax.Array | jax.ShapeDtypeStruct)
+    """Whether `value` is an array of JAX, a mutable one, or the abstract form of one."""
+    if (jax := if_imported()) is None:
+        return False
+    return isinstance(value, jax.Array | jax.ShapeDtypeStruct) or _jax_refs.is_ref(value)
 
 
 def is_key(value: Any) -> bool:
@@ -247,7 +248,7 @@ def _size(index: tuple[slice, ...], shape: tuple[int, ...]) -> tuple[int, ...]:
 
 def targets(live: Any, is_weak: bool = False) -> tuple[dict[Offset, Any], Callable[[], Any]]:
     """Memory for the boxes that this process holds of an array like `live` (which may be abstract),
-    by offset, and a function that makes the array and releases this memory.
+    by offset, and a function that makes the array and releases this memory. Call it only once.
     """
     jax = if_imported()
     shape, dtype = tuple(live.shape), live.dtype
@@ -274,7 +275,6 @@ def targets(live: Any, is_weak: bool = False) -> tuple[dict[Offset, Any], Callab
 
     layout = _jax_compat.layout_of(live)  # `live` may be deleted before `make` is called.
 
-    @functools.cache
     def make() -> Any:
         if is_free:
             return _jax_compat.with_layout(array(boxes.pop((0,) * len(shape)), is_weak), layout)
@@ -364,7 +364,7 @@ def _would_truncate(dtype: Any) -> bool:
 def is_node(value: Any) -> bool:
     """Whether `value` is a node of a pytree, and not a leaf."""
     jax = if_imported()
-    return jax is not None and not jax.tree_util.all_leaves([value])
+    return jax is not None and (not jax.tree_util.all_leaves([value]) or _nnx.is_variable(value))
 
 
 def children(node: Any) -> list[tuple[Any, Any]] | None:
@@ -372,6 +372,8 @@ def children(node: Any) -> list[tuple[Any, Any]] | None:
     if not is_node(node):
         return None
     flat, _ = if_imported().tree_util.tree_flatten_with_path(node, is_leaf=lambda x: x is not node)
+    if flat and not flat[0][0]:  # For JAX, an NNX variable with `hijax=True` is a leaf.
+        return _nnx.children_of_variable(node)
     return [(path_key(path[0]), child) for path, child in flat]
 
 
@@ -379,7 +381,7 @@ def key_impl(key: Any) -> str:
     """The name of the generator of a typed key, which may be abstract."""
     jax = if_imported()
     if not isinstance(key, jax.ShapeDtypeStruct):
-        return str(jax.random.key_impl(key))
+        return str(jax.random.key_impl(_jax_refs.current(key)))
     names = []
     jax.eval_shape(lambda traced: names.append(key_impl(traced)), key)
     return names[0]
@@ -389,7 +391,7 @@ def key_data(key: Any) -> Any:
     """The integers of a typed key, which may be abstract."""
     jax = if_imported()
     if not isinstance(key, jax.ShapeDtypeStruct):
-        return jax.random.key_data(key)
+        return jax.random.key_data(_jax_refs.current(key))
     data = jax.eval_shape(jax.random.key_data, key)
     return jax.ShapeDtypeStruct(data.shape, data.dtype, sharding=key.sharding)
 
@@ -414,7 +416,10 @@ def _node_class() -> Any:
 def are_equal(one: Any, other: Any) -> bool:
     """Whether two trees have the same values."""
     jax = if_imported()
-    sides = [[key_data(x) if is_key(x) else x for x in jax.tree.leaves(t)] for t in (one, other)]
+    sides = [
+        [key_data(x) if is_key(x) else _jax_refs.current(x) for x in jax.tree.leaves(tree)]
+        for tree in (one, other)
+    ]
     return len(sides[0]) == len(sides[1]) and all(
         jax.numpy.array_equal(a, b, equal_nan=True) if hasattr(a, "shape") else a == b
         for a, b in zip(*sides, strict=True)

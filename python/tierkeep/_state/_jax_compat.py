@@ -44,3 +44,14 @@ def with_layout(array: Any, layout: Any) -> Any:
         return array
     format_class = type(getattr(array, "format", None) or array.layout)
     return sys.modules["jax"].device_put(array, format_class(layout, array.sharding))
+
+
+def alias_of_ref(ref: Any) -> Any:
+    """An array that shares the memory of `ref`; None if there is no way to get one. The public
+    `ref[...]` copies, which would need room for the state a second time on the devices.
+    """
+    buffer = getattr(getattr(ref, "_refs", None), "_buf", None)
+    if (shards := getattr(buffer, "_arrays", None)) is None:
+        return None
+    make = sys.modules["jax"].make_array_from_single_device_arrays
+    return make(buffer.shape, buffer.sharding, list(shards), dtype=buffer.dtype)

@@ -22,6 +22,11 @@ def is_variable(node: Any) -> bool:
     return is_a(node, "flax.nnx", "Variable")
 
 
+def children_of_variable(variable: Any) -> list[tuple[str, Any]]:
+    """The child that JAX reports for an ordinary variable."""
+    return [("value", variable.get_raw_value())]
+
+
 def set_child(node: Any, key: Any, value: Any) -> None:
     """Replaces a child of a mutable node. As when JAX unflattens a node, no hook runs."""
     if not is_variable(node):

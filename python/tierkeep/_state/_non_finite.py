@@ -7,7 +7,7 @@ import math
 import sys
 from typing import Any
 
-from tierkeep._state import _jax, _sharded, _subclasses, _tree, _types
+from tierkeep._state import _jax, _jax_refs, _sharded, _subclasses, _tree, _types
 
 
 def may_be_in(state: Any) -> bool:
@@ -37,7 +37,7 @@ def _sums(leaf: Any) -> list[Any]:
         jax = _jax.if_imported()
         if not jax.dtypes.issubdtype(leaf.dtype, jax.numpy.floating):
             return []
-        shards = [shard for shard in leaf.addressable_shards if shard.replica_id == 0]
+        shards = [it for it in _jax_refs.current(leaf).addressable_shards if it.replica_id == 0]
         return [shard.data.sum(dtype="float32") for shard in shards]
     if _types.is_a(leaf, "numpy", "ndarray") and leaf.dtype.kind == "f":
         with sys.modules["numpy"].errstate(all="ignore"):

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterator
 from typing import Any
 
-from tierkeep._state import _jax, _tree, _types
+from tierkeep._state import _jax, _jax_refs, _tree, _types
 from tierkeep.errors import InvalidError
 
 
@@ -45,6 +45,7 @@ def _tensors_in(leaf: Any) -> Iterator[Any]:
 def _size(tensor: Any, world_size: int) -> int:
     if not _tree.is_tensor(tensor):
         return 0
+    tensor = _jax_refs.current(tensor)
     try:
         size = int(tensor.nbytes)
     except (AttributeError, NotImplementedError, RuntimeError, TypeError, ValueError):

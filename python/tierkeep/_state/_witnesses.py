@@ -21,7 +21,7 @@ import weakref
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from tierkeep._state import _encoded, _jax, _tree, _types
+from tierkeep._state import _encoded, _jax, _jax_refs, _tree, _types
 from tierkeep._state._rng import Rng, is_generator
 from tierkeep._state._variables import attributes
 from tierkeep._state.torch import _tensors, _word_sums
@@ -68,6 +68,8 @@ class _Pickler(pickle.Pickler):
         """Called for all values but numbers, strings and the built-in containers."""
         if live is tuple:
             return NotImplemented
+        if _jax_refs.is_ref(live):
+            raise InvalidError("a mutable array of JAX does not show whether it has changed")
         if _tree.is_tensor(live):
             if getattr(live.dtype, "hasobject", False):  # Its bytes are only addresses.
                 return tuple, (live.tolist(),)

@@ -24,7 +24,7 @@ from tierkeep._restore._context import Job
 from tierkeep._restore._modules import ModulePlan
 from tierkeep._restore._plan import Plan, RestoreOptions
 from tierkeep._restore._request import Request
-from tierkeep._state import _jax, _markers, _nnx, _tree, _types
+from tierkeep._state import _jax, _jax_refs, _markers, _nnx, _tree, _types
 from tierkeep._state._paths import Exclude, Include, Keys
 from tierkeep._state._script import split_record
 from tierkeep._state._tree import is_tensor
@@ -337,6 +337,8 @@ class _Filling:
         live = self._weights[keys]
         if not _jax.is_array(live):
             return _live.identity(live, keys)
+        if _jax_refs.is_ref(live):
+            return id(live)
         # Replacing an array does not change its other paths, unless they share a variable.
         parent = _tree.at(self._state, keys[:-1])
         return id(parent) if _nnx.is_variable(parent) else keys

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from tierkeep._state import _jax, _tree
+from tierkeep._state import _jax, _jax_refs, _tree
 from tierkeep._state._paths import Keys
 from tierkeep._state.torch import _tensors
 from tierkeep._tierkeep import join_path
@@ -67,7 +67,7 @@ def _is_weight(tensor: Any) -> bool:
 
 def _has_values(tensor: Any) -> bool:
     """False for an abstract array of JAX."""
-    return not _jax.is_array(tensor) or hasattr(tensor, "devices")
+    return not _jax.is_array(tensor) or hasattr(_jax_refs.current(tensor), "devices")
 
 
 def _is_copy(ours: Sequence[Any], theirs: Sequence[Any]) -> bool:
@@ -88,7 +88,7 @@ def _is_copy(ours: Sequence[Any], theirs: Sequence[Any]) -> bool:
 def _sample(tensor: Any) -> list[Any]:
     """The first values that this rank has of a tensor."""
     if _jax.is_array(tensor):
-        tensor = tensor.addressable_data(0)
+        tensor = _jax_refs.current(tensor).addressable_data(0)
     tensor = getattr(tensor, "_local_tensor", tensor)
     if _live.library(tensor) == "torch" and not _tensors.is_dense(tensor):
         return []

@@ -14,7 +14,7 @@ from collections.abc import Collection, Sequence
 from typing import Any
 
 from tierkeep._restore._builder import Key, Part
-from tierkeep._state import _jax, _markers, _pickles, _types
+from tierkeep._state import _jax, _jax_refs, _markers, _pickles, _types
 from tierkeep._state._paths import Keys
 from tierkeep._state._tree import is_tensor
 from tierkeep._state.torch import _tensors
@@ -88,7 +88,7 @@ class _Memory:
         self._values: dict[str, Any] = {}
 
     def add(self, name: str, value: Any) -> _markers.Tensor:
-        value = _jax.key_data(value) if _jax.is_key(value) else value
+        value = _jax.key_data(value) if _jax.is_key(value) else _jax_refs.current(value)
         value = _types.library("numpy").asarray(value) if _jax.is_array(value) else value
         self._values[name], self.tensors[name] = value, entry_of(value)
         return _markers.Tensor(name, "torch" if hasattr(value, "detach") else "numpy", False)

@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from tierkeep._run.checks import missing
-from tierkeep._state import _encoded, _jax, _markers, _sharded, _tree, _types, _variables
+from tierkeep._state import _encoded, _jax, _jax_refs, _markers, _sharded, _tree, _types, _variables
 from tierkeep._state._paths import Keys
 from tierkeep._state._rng import imported_states
 from tierkeep._state.torch import _data_position, _tensors
@@ -107,7 +107,7 @@ class _Walk:
         if _jax.is_key(live) or _encoded.is_composite(live):
             return {...: _encoded.encode(live)}
         if _tree.is_tensor(live):
-            return self._tensor(live)
+            return self._tensor(_jax_refs.current(live))
         if (below := _tree.children(live)) is not None:
             is_long = not self._is_variable and not isinstance(below, dict) and len(below) > 64
             return _text(below) if is_long and _tree.are_scalars(below) else below

@@ -12,7 +12,7 @@ import math
 import weakref
 from typing import Any
 
-from tierkeep._state import _jax, _tree
+from tierkeep._state import _jax, _jax_refs, _tree
 
 logger = logging.getLogger("tierkeep")
 
@@ -65,4 +65,5 @@ class OldArrays:
 def _arrays_in(state: Any) -> list[Any]:
     if _jax.if_imported() is None:
         return []
-    return [leaf for _, leaf in _tree.leaves(state, tensors=False) if _jax.is_array(leaf)]
+    leaves = (leaf for _, leaf in _tree.leaves(state, tensors=False))
+    return [leaf for leaf in leaves if _jax.is_array(leaf) and not _jax_refs.is_ref(leaf)]

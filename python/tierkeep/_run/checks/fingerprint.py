@@ -16,7 +16,7 @@ import zlib
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep._state import _encoded, _jax, _markers, _tree, _types
+from tierkeep._state import _encoded, _jax, _jax_refs, _markers, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._rng import Rng
 from tierkeep._state.torch import _tensors
@@ -136,6 +136,7 @@ class Fingerprint:
         """Evenly spaced elements. None for a sharded, sparse, quantized or offloaded tensor."""
         with contextlib.suppress(RuntimeError, TypeError):
             if _jax.is_array(tensor):
+                tensor = _jax_refs.current(tensor)
                 is_cheap = tensor.is_fully_addressable and tensor.size <= _JAX_ELEMENTS_MAX
                 return _types.library("numpy").asarray(tensor).tobytes() if is_cheap else None
             per_axis = round(_SAMPLES ** (1 / max(tensor.ndim, 1)))

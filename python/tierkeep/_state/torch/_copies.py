@@ -7,7 +7,7 @@ import copy
 from dataclasses import dataclass
 from typing import Any
 
-from tierkeep._state import _tree, _types
+from tierkeep._state import _jax_refs, _tree, _types
 from tierkeep._state.torch import _tensors
 
 
@@ -23,12 +23,25 @@ class _Offloaded:
     device: Any
 
 
+@dataclass(slots=True)
+class _OfRef:
+    """The copy of a mutable array of JAX. Compiled functions may use the ref, so it is refilled."""
+
+    ref: Any
+    values: Any
+
+
 def copied(tree: Any, back: bool = False) -> Any:
     """A copy with new containers and new tensors. Other values are shared. With `back`, returns the
     tensors of such a copy to their devices.
     """
     if isinstance(tree, _Offloaded):
         return tree.values.to(tree.device)
+    if isinstance(tree, _OfRef):
+        tree.ref[...] = tree.values
+        return tree.ref
+    if not back and _jax_refs.is_ref(tree):
+        return _OfRef(tree, tree[...])
     if not back and is_tensor_or_array(tree) and not _tensors.lacks_storage(tree):
         with contextlib.suppress(Exception):
             if _tensors.is_dense(tree) and not tree.is_cpu:
