@@ -63,6 +63,7 @@ def state(value):
         "nnx": nnx.state(nnx.Sequential(nnx.Linear(2, 3, rngs=nnx.Rngs(value)))),
         "key": jax.random.key(value),
         "host": np.arange(3) + value,
+        "narrow": jnp.full(2, -value, jnp.int4),
         "plain": [value, value / 2, (jnp.int32(value),)],
         "empty": [None, {}, [], ()],
         "unnamed": Unnamed(jnp.full(2, value)),
@@ -97,7 +98,8 @@ def test_manager_with_one_item_restores_the_export(run, tmp_path, detach):
         assert manager.latest_step() == 3
         assert_same(manager.restore(3, args=args.StandardRestore(state(0))), state(3))
     with ocp.CheckpointManager(folder) as manager:
-        assert manager.restore(3)["params"]["more"][0].tolist() == [4, 4]
+        untyped = manager.restore(3)
+    assert (untyped["params"]["more"][0].tolist(), untyped["narrow"].dtype) == ([4, 4], jnp.int4)
     assert handlers(folder / "3") == handlers(tmp_path / "own/3")
 
 

@@ -35,12 +35,15 @@ def planned(context: Context, saved: Any, like: Any, keys: Keys, *, in_place: bo
         return _sharded_subclasses.planned(context, saved, like, keys, in_place=False)
     if isinstance(saved, _markers.Tensor) and _tree.is_tensor(like):
         return _tensor(context, saved, like, keys, in_place)
-    if _encoded.kind_of(saved) is _encoded.Key and _jax_refs.is_ref(like):
+    kind = _encoded.kind_of(saved)
+    if kind in (_encoded.Key, _encoded.Widened) and (
+        _jax_refs.is_ref(like) or _jax.is_narrow(like)
+    ):
         return context.match(saved, like, keys, True)
     if isinstance(saved, _markers.Object) and _tree.is_node(like):
         return context.match(saved, like, keys, True)
     is_nested = isinstance(saved, _markers.Object) and _tree.is_object(like)
-    if is_nested or (_encoded.kind_of(saved) is _encoded.State and _encoded.accessors(like)):
+    if is_nested or (kind is _encoded.State and _encoded.accessors(like)):
         # `state_dict()` returns this object itself, so `load_state_dict` gets it too (`_nested`).
         context.loads.nested += 1
         with context.copies.reading_first(False):

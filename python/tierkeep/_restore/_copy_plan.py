@@ -166,13 +166,20 @@ class CopyPlan:
         return live.detach()[: shape[0]] if hasattr(live, "detach") else live[: shape[0]]
 
     def into_array(
-        self, saved: _markers.Tensor, live: Any, keys: Keys, may_free: bool = False
+        self,
+        saved: _markers.Tensor,
+        live: Any,
+        keys: Keys,
+        may_free: bool = False,
+        is_widened: bool = False,
     ) -> Make:
         """Like `into`, for a JAX array or a `ShapeDtypeStruct`. Returns a function that makes a new
         array, because JAX arrays are immutable. A ref is filled in place, and that function returns
-        it. `may_free`: the restore no longer needs `live`.
+        it. `may_free`: the restore no longer needs `live`. `is_widened`: `saved` has the values of
+        a `Widened` with the dtype of `live`.
         """
-        if (facts := self.fits(saved, live, keys)) is not None and "cast_from" in facts:
+        facts = self.fits(saved, _jax.as_stored(live) if is_widened else live, keys)
+        if facts is not None and "cast_from" in facts:
             dtypes = f"saved as {facts['cast_from']}, in the state {facts['dtype']}"
             self._differences.add(
                 keys, f"{dtypes}: tierkeep casts tensors of torch, not arrays of JAX"
@@ -192,7 +199,8 @@ class CopyPlan:
                 if not is_unsharded:
                     key = Part(saved.name, shape, offset, tuple(memory.shape), saved.rank)
                 shards[key] = memory
-            if _jax.has_accelerator() and not self._is_first:
+            # An upload is checked against the bytes that were read, which narrowing changes.
+            if _jax.has_accelerator() and not self._is_first and not is_widened:
                 self.arrays.append(_upload.Array(shards, make, live, may_free))
             else:
                 for key, memory in shards.items():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tierkeep._state import _jax, _jax_refs
+from tierkeep._state import _jax
 from tierkeep._state._paths import Keys, place
 from tierkeep.errors import MismatchError
 

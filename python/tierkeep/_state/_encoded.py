@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from tierkeep._state import _jax, _jax_refs, _markers, _omegaconf, _subclasses, _types
+from tierkeep._state import _jax, _jax_dtypes, _jax_refs, _markers, _omegaconf, _subclasses, _types
 from tierkeep.errors import InvalidError
 
 
@@ -95,6 +95,18 @@ class Key(NamedTuple):
     def decode(self, like: Any) -> Any:
         jax = _jax.if_imported()
         return self.data if jax is None else jax.random.wrap_key_data(self.data, impl=self.impl)
+
+
+class Widened(NamedTuple):
+    """An array of JAX with a dtype such as int4. `values` has the same numbers in a wider dtype."""
+
+    dtype: str
+    values: Any
+
+    def decode(self, like: Any) -> Any:
+        dtype = _jax_dtypes.named(self.dtype)
+        can_convert = dtype is not None and hasattr(self.values, "astype")
+        return self.values.astype(dtype) if can_convert else self.values
 
 
 class Code(NamedTuple):
@@ -190,12 +202,12 @@ def bytes_of(tensor: Any) -> bytes:
 _VIEWED_BYTES_MIN = 1 << 18
 
 _KINDS: dict[str, Any] = {}
-for _kind in (Sparse, Quantized, Subclass, ShardedSubclass, Key, Code, State, Array):
+for _kind in (Sparse, Quantized, Subclass, ShardedSubclass, Key, Widened, Code, State, Array):
     _kind.__module__ = "tierkeep"
     _KINDS[_types.name_of(_kind)] = _kind
 
 #: The kinds that stand for a tensor.
-TENSORS = (Sparse, Quantized, Subclass, ShardedSubclass, Key)
+TENSORS = (Sparse, Quantized, Subclass, ShardedSubclass, Key, Widened)
 
 
 def kind_of(saved: Any) -> Any:
@@ -211,6 +223,8 @@ def encode(value: Any, in_node: bool = False) -> Any:
         return Key(_jax.key_impl(value), _jax.key_data(value))
     if _jax_refs.is_ref(value):
         return _jax_refs.current(value)
+    if _jax.is_narrow(value) and hasattr(value, "astype"):  # An abstract array has no values.
+        return Widened(value.dtype.name, value.astype(_jax_dtypes.stored(value.dtype)))
     if _omegaconf.is_config(value):
         return _omegaconf.plain(value)
     if is_composite(value):

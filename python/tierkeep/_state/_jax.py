@@ -27,7 +27,7 @@ from concurrent import futures
 from typing import Any
 
 from tierkeep._base.settings._versions import module_if_has
-from tierkeep._state import _copy_check, _jax_compat, _jax_refs, _nnx, _types
+from tierkeep._state import _copy_check, _jax_compat, _jax_dtypes, _jax_refs, _nnx, _types
 from tierkeep._state._sharded import Box, Sharded
 from tierkeep.errors import InvalidError
 
@@ -65,6 +65,11 @@ def is_key(value: Any) -> bool:
     """Whether `value` is an array of typed random keys."""
     jax = if_imported()
     return is_array(value) and bool(jax.dtypes.issubdtype(value.dtype, jax.dtypes.prng_key))
+
+
+def is_narrow(value: Any) -> bool:
+    """Whether `value` is an array that is stored in a wider dtype, such as one of int4."""
+    return is_array(value) and _jax_dtypes.is_narrow(value.dtype)
 
 
 def has_accelerator() -> bool:
@@ -114,7 +119,7 @@ def after_training(callback: Callable[[], None]) -> Iterator[None]:
 
 def look(array: Any, sizes_only: bool = False, defers: bool = False) -> Any:
     """What this process holds of an array. This is a numpy array if the process holds all of it and
-    no other process holds any; else `Sharded`. None for typed keys, which are stored as their data.
+    no other process holds any; else `Sharded`. None for typed keys and narrow dtypes (`_encoded`).
     A `Shard` replaces each numpy array with `sizes_only`, and on an accelerator with `defers`.
 
     Raises:
@@ -125,7 +130,7 @@ def look(array: Any, sizes_only: bool = False, defers: bool = False) -> Any:
         raise InvalidError("a traced array has no values yet: save outside of jit")
     if array.is_deleted():
         raise InvalidError("its memory was donated to a function: save before that call")
-    if is_key(array):
+    if is_key(array) or is_narrow(array):
         return None
     if (callback := _after_training.get(None)) and not array.is_ready():
         array.block_until_ready()
@@ -270,12 +275,13 @@ def targets(live: Any, is_weak: bool = False) -> tuple[dict[Offset, Any], Callab
     for device, index in sharding.addressable_devices_indices_map(shape).items():
         offset = _offset(index)
         if offset not in boxes:
-            boxes[offset] = _aligned(_size(index, shape), dtype)
+            boxes[offset] = _aligned(_size(index, shape), _jax_dtypes.stored(dtype))
         devices.append((device, offset))
 
     layout = _jax_compat.layout_of(live)  # `live` may be deleted before `make` is called.
 
     def make() -> Any:
+        boxes.update({offset: box.astype(dtype, copy=False) for offset, box in boxes.items()})
         if is_free:
             return _jax_compat.with_layout(array(boxes.pop((0,) * len(shape)), is_weak), layout)
         on = functools.partial(_jax_compat.on_device, memory_kind=sharding.memory_kind)
@@ -352,6 +358,11 @@ def abstract(like: Any, dtype: str, shape: tuple[int, ...]) -> Any:
     """An abstract array with the sharding of `like`. `dtype` is a name of safetensors."""
     jax, name = if_imported(), {**_types.NUMPY_DTYPES, **_types.ML_DTYPES}[dtype]
     return jax.ShapeDtypeStruct(shape, jax.numpy.dtype(name), sharding=like.sharding)
+
+
+def as_stored(like: Any) -> Any:
+    """An abstract array with the shape of `like`, and the dtype in which that is stored."""
+    return if_imported().ShapeDtypeStruct(like.shape, _jax_dtypes.stored(like.dtype))
 
 
 def _would_truncate(dtype: Any) -> bool:

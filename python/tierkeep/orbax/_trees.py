@@ -15,7 +15,7 @@ import numpy as np
 from orbax.checkpoint import RestoreArgs
 
 from tierkeep._restore._builder import Builder, Make, Source
-from tierkeep._state import _markers, _types
+from tierkeep._state import _encoded, _jax_dtypes, _markers, _types
 from tierkeep._state._jax import key_impl, path_key
 from tierkeep._state._paths import Exclude, Keys
 from tierkeep._tierkeep import join_path
@@ -87,10 +87,22 @@ def has_arrays(tree: Any) -> bool:
 class Abstract(Builder):
     """Makes a tree with a `jax.ShapeDtypeStruct` for each tensor, and reads no tensor."""
 
+    def __init__(self, found: Source, allow_pickle: Collection[str]) -> None:
+        super().__init__(found, allow_pickle)
+        self._narrow: dict[Keys, Any] = {}
+
+    def make(self, saved: Any, keys: Keys, *args: Any, **options: Any) -> Make:
+        if _encoded.kind_of(saved) is _encoded.Widened:
+            self._narrow[keys] = _jax_dtypes.named(_markers.here(saved.fields["dtype"]))
+            saved = saved.fields["values"]
+        return super().make(saved, keys, *args, **options)
+
     def make_tensor(self, saved: _markers.Tensor, keys: Keys) -> Make:
         dtype, shape = self.entry(saved, keys)
         known = {**_types.NUMPY_DTYPES, **_types.ML_DTYPES}
-        abstract = jax.ShapeDtypeStruct(shape, jax.numpy.dtype(known[dtype]))
+        abstract = jax.ShapeDtypeStruct(
+            shape, jax.numpy.dtype(self._narrow.get(keys, known[dtype]))
+        )
         return lambda: abstract
 
 

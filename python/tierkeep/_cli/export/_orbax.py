@@ -17,7 +17,7 @@ from tierkeep._state import _encoded, _markers
 from tierkeep._state._paths import Keys, place
 from tierkeep.errors import InvalidError
 
-_LEAVES = (int, float, str, np.number, jax.Array)
+_LEAVES = (int, float, str, np.number, np.ndarray, jax.Array)
 
 
 def write(stored: TaskCheckpoint, folder: Path, task: dict[str, Any]) -> None:
@@ -51,6 +51,9 @@ def value_of(stored: TaskCheckpoint, saved: Any, keys: Keys) -> Any:
     if _encoded.kind_of(saved) is _encoded.Key:
         data = value_of(stored, saved.fields["data"], keys).read("numpy")
         return jax.random.wrap_key_data(data, impl=saved.fields["impl"])
+    if _encoded.kind_of(saved) is _encoded.Widened:
+        values = value_of(stored, saved.fields["values"], keys).read("numpy")
+        return _encoded.Widened(saved.fields["dtype"], values).decode(None)
     if isinstance(saved, _markers.Dataclass):
         saved = _markers.Mapping("dict", list(saved.fields.items()), None)
     value = stored.make(
