@@ -343,3 +343,15 @@ def test_orbax_handler_restores_int4_without_a_target(run: Path) -> None:
         new = manager.restore(1, args=Restore())["w"]
         assert manager.item_metadata(1)["w"].dtype == new.dtype == jnp.int4
     assert numpy.asarray(new).tolist() == values(1, jnp.int4).tolist()
+
+
+def test_init_from_takes_an_int4_array_only_into_that_dtype(run: Path) -> None:
+    def initialized(dtype: Any) -> Any:
+        with tierkeep.Checkpointer(run.with_name(dtype.__name__), init_from=run) as ckpt:
+            ckpt.restore(state := {"w": array(0, None, dtype), "b": array(0)})
+        return state["w"]
+
+    resumed(run, {"w": array(1, sharded("x"), jnp.int4), "b": array(1)}, {})
+    assert numpy.asarray(initialized(jnp.int4)).tolist() == values(1, jnp.int4).tolist()
+    with pytest.raises(tierkeep.MismatchError, match="saved as int4"):
+        initialized(jnp.int2)

@@ -199,15 +199,10 @@ class Containers:
             return self._match_key(fields["impl"], saved.fields["data"], live, keys)
         if kind is _encoded.Key and is_tensor(live):
             return self.match(saved.fields["data"], live, keys, True)
-        if kind is _encoded.Widened and is_tensor(live):
-            if _jax.is_array(live) and fields["dtype"] == _types.dtype_name(live):
-                values = saved.fields["values"]
-                if isinstance(values, _markers.Foreign):
-                    values = self._builder.foreign(values, keys)
-                return self._context.copies.into_array(values, live, keys, is_widened=True)
-            what = f"saved as {fields['dtype']} of JAX, in the state {_types.dtype_name(live)}"
-            self._differences.add(keys, what)
-            return lambda: live
+        if kind is _encoded.Widened and _jax.is_array(live):
+            if isinstance(values := saved.fields["values"], _markers.Foreign):
+                values = self._builder.foreign(values, keys)
+            return self._context.copies.into_array(values, live, keys, narrow=fields["dtype"])
         if kind is _encoded.State and _encoded.accessors(live):
             self._objects.match_accessors(saved.fields["state"], live, keys)
             return lambda: live

@@ -171,14 +171,17 @@ class CopyPlan:
         live: Any,
         keys: Keys,
         may_free: bool = False,
-        is_widened: bool = False,
+        narrow: str | None = None,
     ) -> Make:
         """Like `into`, for a JAX array or a `ShapeDtypeStruct`. Returns a function that makes a new
         array, because JAX arrays are immutable. A ref is filled in place, and that function returns
-        it. `may_free`: the restore no longer needs `live`. `is_widened`: `saved` has the values of
-        a `Widened` with the dtype of `live`.
+        it. `may_free`: the restore no longer needs `live`. `narrow`: the dtype of the `Widened`
+        whose values `saved` has.
         """
-        facts = self.fits(saved, _jax.as_stored(live) if is_widened else live, keys)
+        if narrow and narrow != (now := _types.dtype_name(live)):
+            self._differences.add(keys, f"saved as {narrow}, in the state {now}")
+            return lambda: live
+        facts = self.fits(saved, _jax.as_stored(live) if narrow else live, keys)
         if facts is not None and "cast_from" in facts:
             dtypes = f"saved as {facts['cast_from']}, in the state {facts['dtype']}"
             self._differences.add(
@@ -200,7 +203,7 @@ class CopyPlan:
                     key = Part(saved.name, shape, offset, tuple(memory.shape), saved.rank)
                 shards[key] = memory
             # An upload is checked against the bytes that were read, which narrowing changes.
-            if _jax.has_accelerator() and not self._is_first and not is_widened:
+            if _jax.has_accelerator() and not self._is_first and not narrow:
                 self.arrays.append(_upload.Array(shards, make, live, may_free))
             else:
                 for key, memory in shards.items():

@@ -24,7 +24,7 @@ from tierkeep._restore._context import Job
 from tierkeep._restore._modules import ModulePlan
 from tierkeep._restore._plan import Plan, RestoreOptions
 from tierkeep._restore._request import Request
-from tierkeep._state import _jax, _jax_refs, _markers, _nnx, _tree, _types
+from tierkeep._state import _encoded, _jax, _jax_refs, _markers, _nnx, _tree, _types
 from tierkeep._state._paths import Exclude, Include, Keys
 from tierkeep._state._script import split_record
 from tierkeep._state._tree import is_tensor
@@ -248,11 +248,14 @@ class _Filling:
     def _plan_tensors(self, paths: Mapping[str, str], search: bool) -> Make:
         lives = {at: one for at, one in _live.tensors(self._state).items() if self._is_wanted(at)}
         makes: dict[Keys, Make] = {}
+        narrow = _narrow_dtypes(self._source)
         for keys, name in _matching.for_tensors(paths, lives, search).items():
             self._context.include.covers(keys)  # Marks the pattern as used.
             if _jax.is_array(lives[keys]):
                 saved = self._marker(name, keys)
-                makes[keys] = self.copies.into_array(saved, lives[keys], keys, may_free=True)
+                makes[keys] = self.copies.into_array(
+                    saved, lives[keys], keys, may_free=True, narrow=narrow.get(name.rstrip("#"))
+                )
             else:
                 self.copies.into(self._marker(name, keys), lives[keys], keys)
         return lambda: _live.replaced(self._state, {at: make() for at, make in makes.items()}, {})
@@ -391,11 +394,24 @@ def _saved_at(source: Source, keys: Keys) -> Any:
     return _markers.below(source.tree, keys) if isinstance(source, Found | Shards) else None
 
 
+def _narrow_dtypes(source: Source) -> dict[str, str]:
+    """Maps the name of each tensor that a run has stored in a wider dtype to its own dtype."""
+    found = _markers.find(
+        _saved_at(source, ()), lambda it: _encoded.kind_of(it) is _encoded.Widened
+    )
+    return {it.fields["values"].name.rstrip("#"): it.fields["dtype"] for it in found}
+
+
 def _paths(source: Source, rename: _rename.Rename | None) -> dict[str, str]:
     """Maps the paths of the source's tensors, after `rename`, to their names."""
     paths = {name: name for name in source.tensors}
     if isinstance(source, Found):
         paths = {path: tensor.name for path, tensor in _rename.tensors(source.tree)}
+    if narrow := _narrow_dtypes(source):
+        paths = {
+            path.removesuffix("/values") if name.rstrip("#") in narrow else path: name
+            for path, name in paths.items()
+        }
     if isinstance(rename, Mapping):
         if not isinstance(source, Weights):  # `include` may name plain values of a run.
             tops = _markers.children(_saved_at(source, ())) or {}
