@@ -94,7 +94,9 @@ def handler_modules() -> tuple[Any, Any]:
 
 def tree_metadata(tree: Any) -> Any:
     """Wraps a tree of arrays' metadata as `item_metadata` returns it."""
-    return sys.modules["orbax.checkpoint._src.metadata.tree"].build_default_tree_metadata(tree)
+    from orbax.checkpoint._src.metadata.tree import build_default_tree_metadata
+
+    return build_default_tree_metadata(tree)
 
 
 def has_preemption_service() -> bool:
