@@ -239,6 +239,7 @@ def test_init_from_fills_a_ref(run: Path) -> None:
     assert numpy.array_equal(ref[...], values(1))
 
 
+@pytest.mark.slow
 @needs_refs
 def test_loop_resumes_a_ref_from_a_complete_step(
     run: Path, caplog: pytest.LogCaptureFixture

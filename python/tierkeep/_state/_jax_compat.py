@@ -33,8 +33,7 @@ def weak(strong: Any) -> Any:
 
 def layout_of(array: Any) -> Any:
     """The order of the elements in device memory. None if an abstract array does not set it."""
-    if (found := getattr(array, "format", None)) is None:
-        found = getattr(array, "layout", None)
+    found: Any = getattr(array, "format", None) or getattr(array, "layout", None)
     return found.layout if hasattr(found, "layout") else getattr(found, "device_local_layout", None)
 
 
@@ -50,7 +49,7 @@ def alias_of_ref(ref: Any) -> Any:
     """An array that shares the memory of `ref`; None if there is no way to get one. The public
     `ref[...]` copies, which would need room for the state a second time on the devices.
     """
-    buffer = getattr(getattr(ref, "_refs", None), "_buf", None)
+    buffer: Any = getattr(getattr(ref, "_refs", None), "_buf", None)
     if (shards := getattr(buffer, "_arrays", None)) is None:
         return None
     make = sys.modules["jax"].make_array_from_single_device_arrays
