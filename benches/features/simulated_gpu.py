@@ -28,9 +28,8 @@ import fake_cuda
 
 def tensors(gb: float, device: str) -> list[torch.Tensor]:
     """Two large tensors for each small one. Their memory is not touched."""
-    return [
-        torch.empty(size, device=device) for _ in range(round(25 * gb)) for size in (3 * 10**6, 7 * 10**6, 1536)
-    ]
+    sizes = [3 * 10**6, 7 * 10**6, 1536] * round(25 * gb)
+    return [torch.empty(size, device=device) for size in sizes]
 
 
 def launches(cuda: fake_cuda.FakeCuda) -> int:

@@ -15,6 +15,8 @@ from parts import InconclusiveError, Part
 #: The files in python/tests that use a real GPU if there is one. All their tiers run.
 TEST_FILES = [
     "state/test_cuda.py",
+    "restore/test_held_tensors.py",
+    "state/test_jax_arrays.py",
 ]
 
 

@@ -130,7 +130,7 @@ class PinnedPages:
         struct.pack_into("I", self._ring, self._received, self._count)
 
 
-#: The lanes of a warp run from the last to the first, so a shuffle finds what a later lane has left.
+#: A warp's lanes run from the last to the first, so a shuffle finds what a later lane has left.
 _INTERPRETER = """
 #define KERNEL static
 #define __device__
@@ -149,8 +149,8 @@ static void atomicAdd(number* sum, number term) { *sum += term; }
 #include "kernels.cu"
 #define GRID for (blockIdx.x = 0; blockIdx.x < blocks; blockIdx.x++) \\
     for (threadIdx.x = threads; shuffles = 0, threadIdx.x--;)
-void run_sums(int blocks, int threads, const struct { u64 *out, *rows, *columns, count; Tensors of; }* it) {
-    GRID sums(it->out, it->rows, it->columns, it->count, it->of);
+void run_sums(int blocks, int threads, struct { u64 *out, *rows, *columns, n; Tensors of; }* it) {
+    GRID sums(it->out, it->rows, it->columns, it->n, it->of);
 }
 void run_scatter(int blocks, int threads, const struct { u8* buffer; Ranges of; }* it) {
     GRID scatter(it->buffer, it->of);

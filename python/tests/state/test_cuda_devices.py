@@ -198,7 +198,7 @@ def test_failed_upload_is_no_damage_of_the_checkpoint(run):
         ckpt.save(1, state := [torch.ones(1 << 16, device="cuda")]).wait("disk")
         state[0].zero_()
         cuda.fault = "failing upload"
-        with pytest.raises(tierkeep.UnavailableError, match="to their GPU.*error 700"):
+        with pytest.raises(tierkeep.UnavailableError, match=r"to their GPU.*error 700"):
             ckpt.restore(state, step=1, rollback=True)
         cuda.fault = None
         assert ckpt.restore(state).damaged == ()

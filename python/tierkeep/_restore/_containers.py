@@ -18,7 +18,17 @@ from tierkeep._restore._context import Context
 from tierkeep._restore._copy_plan import facts_of
 from tierkeep._restore._objects import Objects
 from tierkeep._restore._pickled import Pickled
-from tierkeep._state import _encoded, _gaps, _jax, _markers, _nnx, _omegaconf, _tree, _types
+from tierkeep._state import (
+    _encoded,
+    _gaps,
+    _jax,
+    _jax_refs,
+    _markers,
+    _nnx,
+    _omegaconf,
+    _tree,
+    _types,
+)
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._tree import is_object, is_tensor
 from tierkeep._state._types import MISSING, is_copy
@@ -166,6 +176,8 @@ class Containers:
         fits = (facts["dtype"], facts["shape"]) == self._builder.entry(saved, keys)
         if (fits and facts.get("writable", True)) or self._context.copies.may_cast:
             return False
+        if _jax_refs.is_ref(live):
+            return False
         if hasattr(live, "detach"):
             return saved.lib == "torch" and _tensors.owns_memory(live)
         if saved.lib == "jax" or _jax.is_array(live):
@@ -174,7 +186,11 @@ class Containers:
 
     def _match_key(self, impl: str, data: Any, live: Any, keys: Keys) -> Make:
         make = self.match(data, _jax.key_data(live), keys, True)
-        return lambda: _encoded.Key(impl, make()).decode(live)
+        if not _jax_refs.is_ref(live):
+            return lambda: _encoded.Key(impl, make()).decode(live)
+        refs = self._context.copies.refs
+        refs.add(live)
+        return lambda: refs.write(live, _encoded.Key(impl, make()).decode(live), keys)
 
     def _match_encoded(self, saved: _markers.NamedTuple, live: Any, keys: Keys) -> Make:
         kind = _encoded.kind_of(saved)
@@ -183,6 +199,10 @@ class Containers:
             return self._match_key(fields["impl"], saved.fields["data"], live, keys)
         if kind is _encoded.Key and is_tensor(live):
             return self.match(saved.fields["data"], live, keys, True)
+        if kind is _encoded.Widened and _jax.is_array(live):
+            if isinstance(values := saved.fields["values"], _markers.Foreign):
+                values = self._builder.foreign(values, keys)
+            return self._context.copies.into_array(values, live, keys, narrow=fields["dtype"])
         if kind is _encoded.State and _encoded.accessors(live):
             self._objects.match_accessors(saved.fields["state"], live, keys)
             return lambda: live

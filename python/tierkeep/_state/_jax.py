@@ -23,7 +23,7 @@ from typing import Any
 
 from tierkeep._base.settings._versions import module_if_has
 from tierkeep._device import jax as transfers
-from tierkeep._state import _types
+from tierkeep._state import _jax_compat, _jax_dtypes, _jax_refs, _nnx, _types
 from tierkeep._state._sharded import Box, Sharded
 from tierkeep.errors import InvalidError
 
@@ -44,15 +44,21 @@ def if_imported() -> Any:
 
 
 def is_array(value: Any) -> bool:
-    """Whether `value` is an array of JAX, or the abstract form of one."""
-    jax = if_imported()
-    return jax is not None and isinstance(value, jax.Array | jax.ShapeDtypeStruct)
+    """Whether `value` is an array of JAX, a mutable one, or the abstract form of one."""
+    if (jax := if_imported()) is None:
+        return False
+    return isinstance(value, jax.Array | jax.ShapeDtypeStruct) or _jax_refs.is_ref(value)
 
 
 def is_key(value: Any) -> bool:
     """Whether `value` is an array of typed random keys."""
     jax = if_imported()
     return is_array(value) and bool(jax.dtypes.issubdtype(value.dtype, jax.dtypes.prng_key))
+
+
+def is_narrow(value: Any) -> bool:
+    """Whether `value` is an array that is stored in a wider dtype, such as one of int4."""
+    return is_array(value) and _jax_dtypes.is_narrow(value.dtype)
 
 
 def has_accelerator() -> bool:
@@ -72,7 +78,7 @@ def after_training(callback: Callable[[], None]) -> Iterator[None]:
 
 def look(array: Any, sizes_only: bool = False, defers: bool = False) -> Any:
     """What this process holds of an array. This is a numpy array if the process holds all of it and
-    no other process holds any; else `Sharded`. None for typed keys, which are stored as their data.
+    no other process holds any; else `Sharded`. None for typed keys and narrow dtypes (`_encoded`).
     A `Shard` replaces each numpy array with `sizes_only`, and on an accelerator with `defers`.
 
     Raises:
@@ -83,7 +89,7 @@ def look(array: Any, sizes_only: bool = False, defers: bool = False) -> Any:
         raise InvalidError("a traced array has no values yet: save outside of jit")
     if array.is_deleted():
         raise InvalidError("its memory was donated to a function: save before that call")
-    if is_key(array):
+    if is_key(array) or is_narrow(array):
         return None
     if (callback := _after_training.get(None)) and not array.is_ready():
         array.block_until_ready()
@@ -137,15 +143,15 @@ def _size(index: tuple[slice, ...], shape: tuple[int, ...]) -> tuple[int, ...]:
 
 def targets(live: Any, is_weak: bool = False) -> tuple[dict[Offset, Any], Callable[[], Any]]:
     """Memory for the boxes that this process holds of an array like `live` (which may be abstract),
-    by offset, and a function that makes the array and releases this memory.
+    by offset, and a function that makes the array and releases this memory. Call it only once.
     """
     jax = if_imported()
     shape, dtype = tuple(live.shape), live.dtype
-    sharding, default = live.sharding, jax.sharding.SingleDeviceSharding(jax.local_devices()[0])
+    sharding, default = live.sharding, _jax_compat.on_device(jax.local_devices()[0])
     if isinstance(getattr(sharding, "mesh", None), jax.sharding.AbstractMesh):  # From `eval_shape`.
         if sharding.mesh.empty:
             sharding = None
-        elif (sharding := _on_current_mesh(sharding)) is None:
+        elif (sharding := _jax_compat.on_current_mesh(sharding)) is None:
             raise InvalidError(
                 "an abstract array has no devices: restore inside jax.set_mesh(mesh)"
             )
@@ -159,18 +165,20 @@ def targets(live: Any, is_weak: bool = False) -> tuple[dict[Offset, Any], Callab
     for device, index in sharding.addressable_devices_indices_map(shape).items():
         offset = _offset(index)
         if offset not in boxes:
-            boxes[offset] = _aligned(_size(index, shape), dtype)
+            boxes[offset] = _aligned(_size(index, shape), _jax_dtypes.stored(dtype))
         devices.append((device, offset))
 
-    @functools.cache
+    layout = _jax_compat.layout_of(live)  # `live` may be deleted before `make` is called.
+
     def make() -> Any:
+        boxes.update({offset: box.astype(dtype, copy=False) for offset, box in boxes.items()})
         if is_free:
-            return array(boxes.pop((0,) * len(shape)), is_weak)
-        on = functools.partial(jax.sharding.SingleDeviceSharding, memory_kind=sharding.memory_kind)
+            return _jax_compat.with_layout(array(boxes.pop((0,) * len(shape)), is_weak), layout)
+        on = functools.partial(_jax_compat.on_device, memory_kind=sharding.memory_kind)
         parts = [jax.device_put(boxes[offset], on(device)) for device, offset in devices]
         boxes.clear()
         made = jax.make_array_from_single_device_arrays(shape, sharding, parts)
-        return _weak(made) if is_weak else made
+        return _jax_compat.with_layout(_jax_compat.weak(made) if is_weak else made, layout)
 
     return boxes, make
 
@@ -231,7 +239,7 @@ def array(memory: Any, is_weak: bool = False) -> Any:
     if _would_truncate(memory.dtype):
         return memory
     made = if_imported().device_put(memory)
-    return _weak(made) if is_weak else made
+    return _jax_compat.weak(made) if is_weak else made
 
 
 def abstract(like: Any, dtype: str, shape: tuple[int, ...]) -> Any:
@@ -240,15 +248,13 @@ def abstract(like: Any, dtype: str, shape: tuple[int, ...]) -> Any:
     return jax.ShapeDtypeStruct(shape, jax.numpy.dtype(name), sharding=like.sharding)
 
 
+def as_stored(like: Any) -> Any:
+    """An abstract array with the shape of `like`, and the dtype in which that is stored."""
+    return if_imported().ShapeDtypeStruct(like.shape, _jax_dtypes.stored(like.dtype))
+
+
 def _would_truncate(dtype: Any) -> bool:
     return bool(if_imported().dtypes.canonicalize_dtype(dtype) != dtype)
-
-
-def _weak(strong: Any) -> Any:
-    """The same array with a weak type, such as JAX gives to the numbers of Python."""
-    # JAX has no public function for this.
-    convert = sys.modules["jax._src.lax.lax"]._convert_element_type  # noqa: SLF001
-    return convert(strong, strong.dtype, weak_type=True)
 
 
 # -- trees -----------------------------------------------------------------------------------
@@ -257,7 +263,7 @@ def _weak(strong: Any) -> Any:
 def is_node(value: Any) -> bool:
     """Whether `value` is a node of a pytree, and not a leaf."""
     jax = if_imported()
-    return jax is not None and not jax.tree_util.all_leaves([value])
+    return jax is not None and (not jax.tree_util.all_leaves([value]) or _nnx.is_variable(value))
 
 
 def children(node: Any) -> list[tuple[Any, Any]] | None:
@@ -265,6 +271,8 @@ def children(node: Any) -> list[tuple[Any, Any]] | None:
     if not is_node(node):
         return None
     flat, _ = if_imported().tree_util.tree_flatten_with_path(node, is_leaf=lambda x: x is not node)
+    if flat and not flat[0][0]:  # For JAX, an NNX variable with `hijax=True` is a leaf.
+        return _nnx.children_of_variable(node)
     return [(path_key(path[0]), child) for path, child in flat]
 
 
@@ -272,7 +280,7 @@ def key_impl(key: Any) -> str:
     """The name of the generator of a typed key, which may be abstract."""
     jax = if_imported()
     if not isinstance(key, jax.ShapeDtypeStruct):
-        return str(jax.random.key_impl(key))
+        return str(jax.random.key_impl(_jax_refs.current(key)))
     names = []
     jax.eval_shape(lambda traced: names.append(key_impl(traced)), key)
     return names[0]
@@ -282,7 +290,7 @@ def key_data(key: Any) -> Any:
     """The integers of a typed key, which may be abstract."""
     jax = if_imported()
     if not isinstance(key, jax.ShapeDtypeStruct):
-        return jax.random.key_data(key)
+        return jax.random.key_data(_jax_refs.current(key))
     data = jax.eval_shape(jax.random.key_data, key)
     return jax.ShapeDtypeStruct(data.shape, data.dtype, sharding=key.sharding)
 
@@ -307,7 +315,10 @@ def _node_class() -> Any:
 def are_equal(one: Any, other: Any) -> bool:
     """Whether two trees have the same values."""
     jax = if_imported()
-    sides = [[key_data(x) if is_key(x) else x for x in jax.tree.leaves(t)] for t in (one, other)]
+    sides = [
+        [key_data(x) if is_key(x) else _jax_refs.current(x) for x in jax.tree.leaves(tree)]
+        for tree in (one, other)
+    ]
     return len(sides[0]) == len(sides[1]) and all(
         jax.numpy.array_equal(a, b, equal_nan=True) if hasattr(a, "shape") else a == b
         for a, b in zip(*sides, strict=True)
@@ -328,15 +339,3 @@ def path_key(entry: Any) -> Any:
             key = getattr(entry, name)
             return key if isinstance(key, str | int) else str(key)
     return str(entry)
-
-
-# -- differences between releases ------------------------------------------------------------
-
-
-def _on_current_mesh(sharding: Any) -> Any:
-    """`sharding` on the mesh of `set_mesh`; None if no mesh is set."""
-    module = sys.modules["jax"].sharding
-    get_mesh = getattr(module, "get_mesh", None) or sys.modules["jax._src.mesh"].get_concrete_mesh
-    if (mesh := get_mesh()) is None or mesh.empty:
-        return None
-    return module.NamedSharding(mesh, sharding.spec, memory_kind=sharding.memory_kind)
