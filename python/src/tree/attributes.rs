@@ -1,13 +1,16 @@
-//! Records the strides and `requires_grad` of tensors outside modules, and containers at two paths.
+//! Records the strides, `requires_grad` and devices of tensors outside modules, and containers at two paths.
 //!
 //! The payload has every tensor in row-major order. But kernels round differently for a transposed matrix,
 //! so an optimizer such as SOAP resumes bit for bit only if it gets its strides back. They are fields of
 //! the record at the end of the tree (`tierkeep/_state/_script.py`), which all releases skip.
 
-use std::collections::{HashMap, hash_map::Entry};
+use std::{
+    collections::{BTreeMap, HashMap, hash_map::Entry},
+    sync::Arc,
+};
 
 use pyo3::prelude::*;
-use tierkeep::state::{Memory, value::Value};
+use tierkeep::state::{Memory, TensorSpec, region::path_of, value::Value};
 
 use super::Form;
 use crate::address::ByAddress;
@@ -23,6 +26,10 @@ pub(super) struct Attributes {
     /// In elements, for the tensors that are not contiguous.
     strides: serde_json::Map<String, serde_json::Value>,
     requires_grad: Vec<String>,
+    /// The unsharded torch tensors, with their devices.
+    placed: Vec<(Arc<TensorSpec>, Arc<Form>)>,
+    /// Only then are the devices recorded. Tensors of modules count too.
+    has_gpu: bool,
     /// The first path of each container. The reference keeps other objects from getting its address.
     containers: HashMap<usize, (String, Py<PyAny>), ByAddress>,
     aliases: Vec<[String; 2]>,
@@ -43,6 +50,13 @@ impl Attributes {
         }
     }
 
+    pub(super) fn add_device(&mut self, spec: &Arc<TensorSpec>, form: &Arc<Form>, in_module: bool) {
+        self.has_gpu |= form.device.is_some();
+        if !in_module && spec.part_of.as_ref().is_none_or(|(shape, _)| *shape == spec.shape) {
+            self.placed.push((spec.clone(), form.clone()));
+        }
+    }
+
     pub(super) fn add_container(&mut self, path: &str, container: &Bound<'_, PyAny>) {
         match self.containers.entry(container.as_ptr() as usize) {
             Entry::Vacant(new) => _ = new.insert((path.into(), container.clone().unbind())),
@@ -57,6 +71,17 @@ impl Attributes {
         {
             fields
                 .push(("aliases".into(), Value::Str(serde_json::json!(self.aliases).to_string())));
+        }
+        if self.has_gpu
+            && !self.placed.is_empty()
+            && let Some(Value::NamedTuple { fields, .. }) = record_of(tree, self.has_objects)
+        {
+            let mut names = BTreeMap::<&str, Vec<&str>>::new();
+            for (spec, form) in &self.placed {
+                let device = form.device.as_deref().unwrap_or("cpu");
+                names.entry(device).or_default().push(path_of(&spec.name).0);
+            }
+            fields.push(("devices".into(), Value::Str(serde_json::json!(names).to_string())));
         }
         if !(self.strides.is_empty() && self.requires_grad.is_empty())
             && let Some(Value::NamedTuple { fields, .. }) = record_of(tree, self.has_objects)

@@ -494,6 +494,11 @@ impl<'a, 'py> Walk<'a, 'py> {
         let owned = self.options.owned.is_some_and(|owned| {
             owned.contains(object) || !tensor.is(object) && (self.lends || owned.contains(tensor))
         });
+        if let Some(torch) = self.torch
+            && tensor.is_instance(torch.tensor.bind(self.py)).unwrap_or(false)
+        {
+            self.attributes.add_device(&spec, &form, self.in_module);
+        }
         let on_device = form.device.is_some();
         let late = owned && form.bytes >= LATE_BYTES_MIN;
         if on_device {

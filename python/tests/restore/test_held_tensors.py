@@ -75,6 +75,7 @@ class Holder:
 OPTIMIZERS = {
     "AdamW": torch.optim.AdamW,
     "Adamax": torch.optim.Adamax,
+    "NAdam": torch.optim.NAdam,
     "RMSprop": torch.optim.RMSprop,
     "SGD": lambda groups, lr: torch.optim.SGD(groups, lr, momentum=0.9),
     "betas": lambda groups, lr: torch.optim.Adam(groups, lr, (lr * 0 + 0.9, lr * 0 + 0.99)),
