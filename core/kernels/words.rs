@@ -9,6 +9,7 @@ pub const ROW_BYTES: usize = 4 * COLUMNS;
 
 /// The factors of the columns, each as `low + (high << 32)`. Most processors have no fast vector
 /// instruction for a product of 64 bits, and of the product with `high` only 32 bits count.
+#[repr(align(64))]
 pub struct Columns {
     low: [i32; COLUMNS],
     high: [i32; COLUMNS],
@@ -57,13 +58,23 @@ pub fn sums(bytes: &[u8], at: usize, len: usize, of_rows: &[u64], columns: &Colu
     sums
 }
 
-fn of_row(row: &[u8; ROW_BYTES], columns: &Columns) -> u64 {
+type Kernel = unsafe fn(&[u8; ROW_BYTES], &Columns) -> u64;
+
+/// The kernels that this processor can run, the fastest first.
+fn kernels() -> impl Iterator<Item = Kernel> {
     #[cfg(target_arch = "x86_64")]
-    if is_x86_feature_detected!("avx2") {
-        // SAFETY: the processor has this feature.
-        return unsafe { with_avx2(row, columns) };
-    }
-    portable(row, columns)
+    let vectors = [
+        is_x86_feature_detected!("avx512f").then_some(x86::avx512::of_row as Kernel),
+        is_x86_feature_detected!("avx2").then_some(x86::avx2::of_row as Kernel),
+    ];
+    #[cfg(not(target_arch = "x86_64"))]
+    let vectors = [None; 0];
+    vectors.into_iter().flatten().chain([portable as Kernel])
+}
+
+fn of_row(row: &[u8; ROW_BYTES], columns: &Columns) -> u64 {
+    // SAFETY: the processor has the instructions of the kernel.
+    unsafe { kernels().next().unwrap_or(portable)(row, columns) }
 }
 
 fn portable(row: &[u8; ROW_BYTES], columns: &Columns) -> u64 {
@@ -82,31 +93,68 @@ fn joined(low: i64, high: i32) -> u64 {
 }
 
 #[cfg(target_arch = "x86_64")]
-#[target_feature(enable = "avx2")]
-fn with_avx2(row: &[u8; ROW_BYTES], columns: &Columns) -> u64 {
-    use std::arch::x86_64::*;
+mod x86 {
+    /// Defines `of_row` from the `Word` and the instructions that are in scope.
+    macro_rules! kernel {
+        ($feature:literal) => {
+            use std::{
+                arch::x86_64::{_MM_HINT_T0, _mm_prefetch},
+                mem::transmute,
+            };
 
-    let mut low = _mm256_setzero_si256();
-    let mut high = _mm256_setzero_si256();
-    for column in (0..COLUMNS).step_by(8) {
-        // SAFETY: the row has eight words from this column on.
-        let words = unsafe { _mm256_loadu_si256(row.as_ptr().add(4 * column).cast()) };
-        // SAFETY: so have the factors.
-        let of_low = unsafe { _mm256_loadu_si256(columns.low.as_ptr().add(column).cast()) };
-        // SAFETY: as above.
-        let of_high = unsafe { _mm256_loadu_si256(columns.high.as_ptr().add(column).cast()) };
-        // The processor's own prefetching stops at the end of each page.
-        _mm_prefetch::<_MM_HINT_T0>(row.as_ptr().wrapping_add(4 * column + 2048).cast());
-        let even = _mm256_mul_epi32(words, of_low);
-        let odd = _mm256_mul_epi32(_mm256_srli_epi64::<32>(words), _mm256_srli_epi64::<32>(of_low));
-        low = _mm256_add_epi64(low, _mm256_add_epi64(even, odd));
-        high = _mm256_add_epi32(high, _mm256_mullo_epi32(words, of_high));
+            use crate::words::{COLUMNS, Columns, ROW_BYTES, joined};
+
+            const LANES: usize = size_of::<Word>() / 4;
+
+            #[target_feature(enable = $feature)]
+            pub(in crate::words) fn of_row(row: &[u8; ROW_BYTES], columns: &Columns) -> u64 {
+                let mut low = zero();
+                let mut high = zero();
+                for column in (0..COLUMNS).step_by(LANES) {
+                    let load = |all: *const i32| {
+                        // SAFETY: the row and the factors have a vector from this column on.
+                        unsafe { all.add(column).cast::<Word>().read_unaligned() }
+                    };
+                    let words = load(row.as_ptr().cast());
+                    let of_low = load(columns.low.as_ptr());
+                    // The processor's own prefetching stops at the end of each page.
+                    _mm_prefetch::<_MM_HINT_T0>(
+                        row.as_ptr().wrapping_add(4 * column + 2048).cast(),
+                    );
+                    let odd = multiply(shift::<32>(words), shift::<32>(of_low));
+                    low = add64(low, add64(multiply(words, of_low), odd));
+                    high = add32(high, multiply_low(words, load(columns.high.as_ptr())));
+                }
+                // SAFETY: the arrays are as large as a vector, and any bits are valid.
+                let (low, high) = unsafe {
+                    (
+                        transmute::<Word, [i64; LANES / 2]>(low),
+                        transmute::<Word, [i32; LANES]>(high),
+                    )
+                };
+                let low = low.into_iter().fold(0, i64::wrapping_add);
+                joined(low, high.into_iter().fold(0, i32::wrapping_add))
+            }
+        };
     }
-    // SAFETY: both types have 32 bytes, and any bits are valid.
-    let low = unsafe { std::mem::transmute::<__m256i, [i64; 4]>(low) };
-    // SAFETY: as above.
-    let high = unsafe { std::mem::transmute::<__m256i, [i32; 8]>(high) };
-    joined(low.into_iter().fold(0, i64::wrapping_add), high.into_iter().fold(0, i32::wrapping_add))
+
+    pub(super) mod avx2 {
+        use std::arch::x86_64::{
+            __m256i as Word, _mm256_add_epi32 as add32, _mm256_add_epi64 as add64,
+            _mm256_mul_epi32 as multiply, _mm256_mullo_epi32 as multiply_low,
+            _mm256_setzero_si256 as zero, _mm256_srli_epi64 as shift,
+        };
+        kernel!("avx2");
+    }
+
+    pub(super) mod avx512 {
+        use std::arch::x86_64::{
+            __m512i as Word, _mm512_add_epi32 as add32, _mm512_add_epi64 as add64,
+            _mm512_mul_epi32 as multiply, _mm512_mullo_epi32 as multiply_low,
+            _mm512_setzero_si512 as zero, _mm512_srli_epi64 as shift,
+        };
+        kernel!("avx512f");
+    }
 }
 
 #[cfg(test)]
@@ -125,8 +173,10 @@ mod tests {
         let words = row.as_chunks().0.iter().map(|word| i32::from_le_bytes(*word) as u64);
         let products = words.zip(factors).map(|(word, factor)| word.wrapping_mul(factor));
         let expected = products.fold(0, u64::wrapping_add);
-        assert_eq!(portable(&row, &Columns::new(&factors)), expected);
-        assert_eq!(of_row(&row, &Columns::new(&factors)), expected);
+        for kernel in kernels() {
+            // SAFETY: the processor has the instructions of the kernel.
+            assert_eq!(unsafe { kernel(&row, &Columns::new(&factors)) }, expected);
+        }
     }
 
     #[test]

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 use crate::{
     error::Result,
-    state::copy::{Plan, restore_mapped, restore_passing},
+    state::copy::{Plan, restore_passing},
     tier::Source,
     util::{
         clock::{Clock, SystemClock},
@@ -57,23 +57,31 @@ impl<'a> CachedFile<'a> {
     /// # Safety
     /// As [`restore_passing`].
     pub(super) unsafe fn restore(&self, chunk: usize, crc: u32, buffer: &mut [u8]) -> Result<bool> {
+        let read = |at: usize, into: &mut [u8]| self.source.read_at(at as u64, into);
+        // SAFETY: the map is as long as the payload, and the caller vouches for the targets.
+        self.read(chunk, |map| unsafe { restore_passing(self.plan, chunk, crc, map, buffer, read) })
+    }
+
+    /// Calls `copy` with the start of the map, or with `None` if it must read from the source. `copy`
+    /// returns whether the chunk was good. If it was not in the map, `copy` is called again.
+    pub(super) fn read(
+        &self,
+        chunk: usize,
+        mut copy: impl FnMut(Option<*const u8>) -> Result<bool>,
+    ) -> Result<bool> {
         let number = self.begun.fetch_add(1, Relaxed);
         let begun = SystemClock.monotonic();
         let [read_ns, mapped_ns] = self.best_ns.each_ref().map(|ns| ns.load(Relaxed));
         let maps = if number < TRIALS { number % 2 == 1 } else { mapped_ns < read_ns };
-        let read = |at: usize, into: &mut [u8]| self.source.read_at(at as u64, into);
         let mut is_good = false;
         if let Some(map) = self.map.as_ref().filter(|_| maps && !self.is_detached.load(Relaxed)) {
-            let start = Some(map.addresses.start as *const u8);
-            // SAFETY: the map is as long as the payload, and the caller vouches for the targets.
-            let copy = || unsafe { restore_mapped(self.plan, chunk, crc, start, buffer, read) };
-            is_good = sigbus::guarded_range(map.addresses.clone(), &self.is_detached, copy)
+            let mapped = || copy(Some(map.addresses.start as *const u8));
+            is_good = sigbus::guarded_range(map.addresses.clone(), &self.is_detached, mapped)
                 .unwrap_or(Ok(false))?;
             // Mapped pages would count as this process's memory.
             let _ = map.advise(self.plan.chunk(chunk), libc::MADV_DONTNEED);
         }
-        // SAFETY: the caller vouches for the targets.
-        let is_good = is_good || unsafe { restore_passing(self.plan, chunk, crc, buffer, read) }?;
+        let is_good = is_good || copy(None)?;
         // The first chunk has the header, which is not copied.
         if (1..TRIALS).contains(&number) {
             self.best_ns[usize::from(maps)]
@@ -116,7 +124,7 @@ mod tests {
             let map = Some(bytes.as_ptr());
             let buffer = &mut [0; 4096];
             // SAFETY: the plan covers `target`, which nothing else uses.
-            let is_good = unsafe { restore_mapped(&plan, chunk, crc(chunk), map, buffer, read) };
+            let is_good = unsafe { restore_passing(&plan, chunk, crc(chunk), map, buffer, read) };
             assert!(is_good.unwrap());
         }
         assert!(target == bytes);

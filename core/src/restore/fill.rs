@@ -29,7 +29,7 @@ use super::{
     reshard::Catalog,
     shard::{READERS, ReadReport, ShardReader, read_chunk, run_on},
     sources::RestoreEnd,
-    upload::{Sender, ShardUpload, Upload},
+    upload::{ReadFrom, Sender, ShardUpload, Upload},
 };
 use crate::{
     error::{Error, ErrorKind, Result},
@@ -383,7 +383,8 @@ impl ShardRestore {
         let from = &self.from;
         let payload = &from.copies[index].manifest.payload;
         let is_ram = from.tier(index).kind() == TierKind::Ram;
-        if let (true, Some(slot)) = (is_ram && index == 0 && upload.is_none(), &from.slot) {
+        let slot = from.slot.as_ref().filter(|_| is_ram && index == 0);
+        if let (Some(slot), None) = (slot, upload) {
             let threads = threads.unwrap_or_else(|| threads_for(plan.len()));
             let bytes = slot.bytes(plan.len());
             // SAFETY: the slot has at least `plan.len()` readable bytes, and the caller upholds
@@ -416,9 +417,20 @@ impl ShardRestore {
                 let crc = payload.chunks[*chunk];
                 let good = if let Some(upload) = upload.filter(|it| it.wants(*chunk)) {
                     let sender = sender.get_or_insert_with(|| Sender::new(upload, source, payload));
-                    // SAFETY: the caller upholds the contract for the targets, and `next` gives
-                    // each chunk to one thread only.
-                    unsafe { sender.restore(plan, *chunk, is_cached(chunk)) }
+                    // SAFETY: both maps are as long as the payload.
+                    let mut read = |from| unsafe { sender.read(*chunk, from) };
+                    let good = match slot {
+                        Some(slot) => read(ReadFrom::Map(slot.bytes(plan.len()).as_ptr())),
+                        None if is_cached(chunk) => in_memory
+                            .read(*chunk, |map| read(map.map_or(ReadFrom::Memory, ReadFrom::Map))),
+                        None => read(ReadFrom::Storage),
+                    };
+                    if matches!(good, Ok(true)) {
+                        // SAFETY: the caller upholds the contract for the targets, and `next` gives
+                        // each chunk to one thread only.
+                        unsafe { sender.send(plan, *chunk) };
+                    }
+                    good
                 } else if is_cached(chunk) {
                     let piece = &mut buffer[..PIECE_BYTES];
                     // SAFETY: the caller upholds the contract for the targets, and `next` gives

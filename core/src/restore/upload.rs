@@ -183,6 +183,17 @@ impl ShardUpload<'_> {
     }
 }
 
+/// Where a chunk comes from.
+#[derive(Clone, Copy)]
+pub(super) enum ReadFrom {
+    /// A map of the payload, which begins at this address.
+    Map(*const u8),
+    /// The source, which has it in memory.
+    Memory,
+    /// The source, which is fastest if it gets one large request.
+    Storage,
+}
+
 /// One thread's part in reading one copy of a shard.
 pub(super) struct Sender<'a> {
     upload: ShardUpload<'a>,
@@ -192,6 +203,8 @@ pub(super) struct Sender<'a> {
     channel: Option<Box<dyn Channel + 'a>>,
     /// No chunk is longer, so it never moves.
     buffer: AlignedBuf,
+    /// What each range of the chunk in the buffer adds to its target's sums.
+    sums: Vec<[u64; 2]>,
 }
 
 impl<'a> Sender<'a> {
@@ -204,67 +217,85 @@ impl<'a> Sender<'a> {
         // SAFETY: the channel is dropped before the buffer.
         let channel = unsafe { upload.all.link.open(&raw const *buffer) };
         let channel = channel.map_err(|e| upload.all.failure.set(e)).ok();
-        Self { upload, source, payload, channel, buffer }
+        Self { upload, source, payload, channel, buffer, sums: Vec::new() }
     }
 
-    /// Reads a chunk. If it is good, copies it to the device and to the host tensors of `plan`. Returns false
-    /// if it is damaged.
+    /// Fills the buffer with a chunk. Returns false if it is damaged.
     ///
     /// # Errors
     /// The source did not answer.
     ///
     /// # Safety
-    /// As [`restore_checked`], also for the tensors on the device.
-    pub(super) unsafe fn restore(
-        &mut self,
-        plan: &Plan,
-        chunk: usize,
-        is_cached: bool,
-    ) -> Result<bool> {
+    /// The map in `from` is readable, and as long as the payload.
+    pub(super) unsafe fn read(&mut self, chunk: usize, from: ReadFrom) -> Result<bool> {
         let Upload { targets, factors, failure, .. } = self.upload.all;
-        let Some(channel) = self.channel.as_mut().filter(|_| failure.get().is_none()) else {
+        if failure.get().is_some() {
             return Ok(true);
-        };
-        let range = plan.chunk(chunk);
-        let copies = &self.upload.chunks[&chunk];
-        if !is_cached {
+        }
+        if matches!(from, ReadFrom::Storage) {
             read_chunk(self.source, self.payload, chunk, &mut self.buffer)?;
         }
-        let bytes = &mut self.buffer[..range.len()];
+        let copies = &self.upload.chunks[&chunk];
+        let offset = chunk as u64 * self.payload.chunk_bytes;
+        let bytes = &mut self.buffer[..self.payload.chunk_len(chunk) as usize];
         let mut crc = 0;
-        let mut sums = vec![[0_u64; 2]; copies.len()];
+        self.sums = vec![[0; 2]; copies.len()];
         for (first, piece) in (0..).step_by(PIECE_BYTES).zip(bytes.chunks_mut(PIECE_BYTES)) {
-            if is_cached {
-                self.source.read_at((range.start + first) as u64, piece)?;
-            }
-            crc = fused::continued(crc, piece);
-            for ((index, copy), sums) in copies.iter().zip(&mut sums) {
-                let start = copy.from.max(first);
-                let end = (copy.from + copy.len).min(first + piece.len());
-                if start < end {
-                    let target = &targets[*index];
-                    let at = copy.to - target.start + start - copy.from;
-                    let part = &piece[start - first..end - first];
-                    let more = words::sums(part, at, target.len, &factors.rows, &factors.columns);
-                    *sums = [0, 1].map(|sum| sums[sum].wrapping_add(more[sum]));
+            let mut add_sums = |piece: &[u8]| {
+                for ((index, copy), sums) in copies.iter().zip(&mut self.sums) {
+                    let start = copy.from.max(first);
+                    let end = (copy.from + copy.len).min(first + piece.len());
+                    if start < end {
+                        let target = &targets[*index];
+                        let at = copy.to - target.start + start - copy.from;
+                        let part = &piece[start - first..end - first];
+                        let more =
+                            words::sums(part, at, target.len, &factors.rows, &factors.columns);
+                        *sums = [0, 1].map(|sum| sums[sum].wrapping_add(more[sum]));
+                    }
                 }
+            };
+            if let ReadFrom::Map(map) = from {
+                // The copy bypasses the cache, so the sums read the map. They come first, so that the CRC
+                // shows it if another process overwrites the file meanwhile.
+                // SAFETY: the piece is inside the payload, and the buffer is no part of the map.
+                unsafe {
+                    let start = map.add(offset as usize + first);
+                    add_sums(std::slice::from_raw_parts(start, piece.len()));
+                    fused::copy(start, piece.as_mut_ptr(), piece.len(), &mut crc, None);
+                }
+                continue;
             }
+            if matches!(from, ReadFrom::Memory) {
+                self.source.read_at(offset + first as u64, piece)?;
+            }
+            add_sums(piece);
+            crc = fused::continued(crc, piece);
         }
-        if crc != self.payload.chunks[chunk] {
-            return Ok(false);
-        }
-        // SAFETY: the caller's promise. `bytes` is the chunk, and each copy is from a range of it.
+        Ok(crc == self.payload.chunks[chunk])
+    }
+
+    /// Copies the good chunk in the buffer to the device, and to the host tensors of `plan`.
+    ///
+    /// # Safety
+    /// As [`restore_checked`], also for the tensors on the device.
+    pub(super) unsafe fn send(&mut self, plan: &Plan, chunk: usize) {
+        let Upload { targets, failure, .. } = self.upload.all;
+        let Some(channel) = self.channel.as_mut().filter(|_| failure.get().is_none()) else {
+            return;
+        };
+        let copies = &self.upload.chunks[&chunk];
+        // SAFETY: the caller's promise. The buffer has the chunk, and each copy is from a range of it.
         unsafe {
-            restore_checked(plan, chunk, bytes);
+            restore_checked(plan, chunk, &self.buffer[..plan.chunk(chunk).len()]);
             if let Err(e) = channel.send(&mut copies.iter().map(|(_, copy)| *copy)) {
                 let _ = failure.set(e); // The first failure explains the others.
             }
         }
-        for ((index, _), more) in copies.iter().zip(sums) {
+        for ((index, _), more) in copies.iter().zip(&self.sums) {
             for (sum, more) in targets[*index].sums.iter().zip(more) {
-                sum.fetch_add(more, Relaxed);
+                sum.fetch_add(*more, Relaxed);
             }
         }
-        Ok(true)
     }
 }

@@ -50,7 +50,7 @@ use tierkeep_kernels::{BLOCK_BYTES, fused};
 use self::floats::{Numbers, numbers};
 pub(crate) use self::{
     excerpt::Excerpt,
-    fill::{restore_checked, restore_mapped, restore_passing},
+    fill::{restore_checked, restore_passing},
 };
 pub use self::{
     fill::{restore, restore_chunk},

@@ -282,11 +282,34 @@ def test_tensors_tied_only_in_the_script_are_no_wrong_copy(run):
         assert tied.tolist() == [2] * 99
 
 
-def test_full_device_saves_and_restores_without_sums(run, caplog):
-    with simulated() as cuda, tierkeep.Checkpointer(run) as ckpt:
-        state = [torch.ones(99, device="cuda")]
+@captures
+def test_full_device_saves_and_restores_without_sums(run, caplog, capture):
+    with simulated() as cuda, tierkeep.Checkpointer(run, capture=capture) as ckpt:
+        state = [torch.ones(9999, device="cuda")]
+        ckpt.guard(torch.optim.SGD(state))
         cuda.fault = "full"
-        ckpt.save(1, state).wait("disk")
-        ckpt.restore([state[0].zero_()], read_only=True)
-        assert state[0].tolist() == [1] * 99
+        with cuda.busy():
+            save = ckpt.save(1, state)
+            state[0].zero_()  # No sum could show this write.
+        save.wait("disk")
+        ckpt.restore(state, read_only=True)
+        assert state[0].tolist() == [1] * 9999
     assert "could not check its copies on cuda:0: CUDA out of memory" in caplog.text
+
+
+def test_checkpoint_from_a_gpu_resumes_on_a_machine_without_one(run):
+    def job(device):
+        model = torch.nn.Linear(64, 64, device=device)
+        optimizer = torch.optim.AdamW(model.parameters())
+        return {"model": model, "optimizer": optimizer, "rng": tierkeep.Rng(), "made": None}
+
+    with simulated(), tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore(state := job("cuda"))
+        state["model"](torch.ones(64, device="cuda")).sum().backward()
+        state["optimizer"].step()
+        state["made"] = torch.ones(3, device="cuda")
+        ckpt.save(1, state)
+        expected = fingerprint([state[key] for key in ("model", "optimizer", "made")])
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore(state := job("cpu"))
+    assert fingerprint([state[key] for key in ("model", "optimizer", "made")]) == expected

@@ -168,6 +168,7 @@ def test_a_restore_needs_no_more_device_memory_than_load_state_dict(
         cuda.reset_peaks()
         before = cuda.used()
         ckpt.restore(live, read_only=True)
+        torch.cuda.synchronize()  # A queued copy keeps its source.
         assert cuda.peak["device"] - before <= moments + KIB  # With the sums.
         assert cuda.used() - before == (0 if has_stepped else moments)
     assert fingerprint(restored) == fingerprint(saved)

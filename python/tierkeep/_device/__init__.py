@@ -12,7 +12,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from tierkeep._device import blocking, jax, verify
-from tierkeep._device.cuda import download, pinning
+from tierkeep._device.cuda import pinning
+from tierkeep._device.cuda.download import Download, SideStream, wait_for_current_stream
 from tierkeep._device.plan import Copy
 from tierkeep._device.saving import Checks, Plan, Saving
 from tierkeep.errors import InvalidError
@@ -30,11 +31,11 @@ class Devices:
         self.pin, self.truncations = self._slots.pin, self._slots.truncations
         #: By the address of the slot.
         self._plans: dict[int, Plan] = {}
-        self._streams: dict[int, download.SideStream] = {}
+        self._streams: dict[int, SideStream] = {}
         self._checks = Checks(CHECKED_SAVES)
         self._last: Saving | None = None
         #: The downloads that may still be running.
-        self._unordered: list[download.Download] = []
+        self._unordered: list[Download] = []
         #: The CUDA devices of the state. None until a state was seen.
         self.gpus: set[int] | None = None
 
@@ -43,7 +44,7 @@ class Devices:
     def wait_for_training(self) -> None:
         """Waits for the kernels that training has queued on those GPUs."""
         for gpu in self.gpus or ():
-            download.wait_for_current_stream(gpu)
+            wait_for_current_stream(gpu)
 
     def will_save(self) -> None:
         """Waits for the queued kernels if the save would, so that they do not count as stall."""
@@ -124,7 +125,7 @@ class Devices:
                 saving.take_sums_again(of_torch)
                 return saving
             streams = {gpu: self._stream(gpu) for gpu in plan.gpus}
-            running = saving.running = download.Download(copies, plan.stages, streams)
+            running = saving.running = Download(copies, plan.stages, streams)
             try:
                 running.start_early()
                 saving.take_sums(of_torch, streams)
@@ -138,9 +139,9 @@ class Devices:
         self._unordered = [one for one in (*self._unordered, running) if one.is_running]
         return saving
 
-    def _stream(self, gpu: int) -> download.SideStream:
+    def _stream(self, gpu: int) -> SideStream:
         if gpu not in self._streams:
-            self._streams[gpu] = download.SideStream(gpu)
+            self._streams[gpu] = SideStream(gpu)
         return self._streams[gpu]
 
     def _plan(self, address: int, nbytes: int, pinned: int | None, copies: list[Copy]) -> Plan:

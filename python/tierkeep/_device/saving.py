@@ -80,6 +80,8 @@ class Saving:
         if self.sums and self.is_checked:
             with contextlib.suppress(RuntimeError):  # The device has become full.
                 self.sums.take_again(tensors)
+            if self.running is None:  # Without a side stream, only this thread can read them.
+                self.sums.totals()
 
     def wait(self, upto: int) -> None:
         """Waits for the copies that begin before byte `upto` of the slot."""

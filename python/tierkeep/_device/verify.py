@@ -56,17 +56,18 @@ class SaveSums:
 
     def are_of(self, tensors: Sequence[Any]) -> bool:
         """Whether these tensors have the bytes that were saved."""
-        return sums.of(tensors) == self._totals()[0]
+        return sums.of(tensors) == self.totals()[0]
 
     def differing(self, copies: dict[int, Any]) -> dict[int, bool]:
         """Compares the bytes on the host of some tensors, by their index. For each that differs,
         returns whether it was written to before `take_again`.
         """
-        before, after = self._totals()
+        before, after = self.totals()
         found = zip(copies, sums.of(list(copies.values())), strict=True)
         return {at: before[at] != after[at] for at, total in found if total != before[at]}
 
-    def _totals(self) -> tuple[list[int], list[int]]:
+    def totals(self) -> tuple[list[int], list[int]]:
+        """Those from before the copy, and from after it. The first call waits for the devices."""
         with self._reading():
             return self._before.totals(), self._after.totals()
 

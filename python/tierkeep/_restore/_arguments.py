@@ -82,9 +82,15 @@ def _tensor(
     if "sharded" in facts and facts["shape"] == shape:
         return copies.sharded_like(saved, like, keys)
     make = builder.make(saved, keys, like)
-    # A tensor with several paths, such as the rate of two parameter groups, stays one tensor.
-    placed = functools.cache(lambda: _tensors.placed_like(make(), like))
-    return context.placed.setdefault((key_of(saved, shape), id(like)), placed)
+    key = (key_of(saved, shape), id(like))
+
+    def placed() -> Any:
+        """A tensor with several paths, such as the rate of two groups, stays one tensor."""
+        if (tensor := context.placed.get(key)) is None:
+            tensor = context.placed[key] = _tensors.placed_like(make(), like)
+        return tensor
+
+    return placed
 
 
 def load_with_undo(

@@ -7,6 +7,7 @@ from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
 
 from tierkeep._restore._builder import Builder, Key, Make
 from tierkeep._restore._copy_plan import CopyPlan
@@ -74,7 +75,7 @@ class Context:
     #: The tensors that the plan has allocated for moments, by id. They are filled in place.
     allocated: dict[int, Any] = field(default_factory=dict)
     #: The new tensors that replace live ones, by the saved name and the id of the live tensor.
-    placed: dict[tuple[Key, int], Make] = field(default_factory=dict)
+    placed: WeakValueDictionary[tuple[Key, int], Any] = field(default_factory=WeakValueDictionary)
     #: For optimizers inside other objects: maps the id of the "state" in their `state_dict()` to a
     #: function of the saved optimizer and its path, which returns it with memory for new moments.
     held: dict[int, Callable[[Any, Keys], Any]] = field(default_factory=dict)

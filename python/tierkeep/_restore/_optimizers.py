@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import functools
 from collections.abc import Callable
@@ -116,8 +117,9 @@ class Optimizers:
         """Called after all objects have loaded."""
         restored = [rate for one in self._regrouped.values() for rate in _rates.current(one)]
         _rates.put(restored + self._rates, self._schedulers)
+        uses = collections.Counter(id(row[3]) for row in self._offloaded)
         for row in self._offloaded:
-            _optimizers.return_to_cpu(*row)
+            _optimizers.return_to_cpu(*row, is_shared=uses[id(row[3])] > 1)
         casts, replaced = set(self._context.copies.cast.values()), self._context.replaced
         for where, optimizer in self._optimizers.items():
             if casts:

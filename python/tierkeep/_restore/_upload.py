@@ -41,7 +41,9 @@ def to_torch(rows: Sequence[Row], beside: Sequence[tuple[Key, Any]], *, is_core:
         is_core: the source is a `Found`. Others cannot send to a GPU, and may compute a complete
             tensor for each part of it.
     """
-    check, shared = verify.UploadCheck(), _overlapping(rows)
+    check = verify.UploadCheck()
+    # The script may have tied tensors that differ in the checkpoint. Then the last one counts.
+    shared = _tensors.overlapping(live for _, _, lives in rows for live in lives)
     direct, buffered = [], []
     for key, dtype, lives in rows:
         if is_core and all(_is_copy(it, dtype, shared) and upload.can_fill(it) for it in lives):
@@ -65,21 +67,6 @@ def _is_copy(live: Any, dtype: Any, shared: set[int]) -> bool:
         # A strided copy turns each byte of a bool into 0 or 1.
         and (dtype is not sys.modules["torch"].bool or live.is_contiguous())
     )
-
-
-def _overlapping(rows: Sequence[Row]) -> set[int]:
-    """The ids of the tensors that may share memory. The script may have tied tensors that differ in
-    the checkpoint, and then the last one counts.
-    """
-    lives = [live for row in rows for live in row[2] if _tensors.is_dense(live) and live.numel()]
-    shared: set[int] = set()
-    end, before = 0, 0
-    for start, stop, live in sorted((*_tensors.span(live), id(live)) for live in lives):
-        if start < end:
-            shared |= {before, live}
-        if stop > end:
-            end, before = stop, live
-    return shared
 
 
 def _through_buffers(

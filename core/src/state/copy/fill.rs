@@ -66,6 +66,9 @@ pub unsafe fn restore(plan: &Plan, slot: *const u8, crcs: &[u32], threads: usize
 /// the chunk is damaged. In that case, and after an error of `read`, the tensors have wrong bytes from
 /// this chunk.
 ///
+/// Long contiguous tensors are taken from `map` if there is one. Each byte of it is loaded once, so the
+/// checksum is that of the bytes in the tensors even if another process writes to the file.
+///
 /// # Panics
 ///
 /// If there is no such chunk, or a tensor [`overlaps`](crate::state::strided::Strided::overlaps) itself.
@@ -76,25 +79,8 @@ pub unsafe fn restore(plan: &Plan, slot: *const u8, crcs: &[u32], threads: usize
 ///
 /// # Safety
 ///
-/// As [`restore_chunk`].
-pub(crate) unsafe fn restore_passing<E>(
-    plan: &Plan,
-    chunk: usize,
-    crc: u32,
-    buffer: &mut [u8],
-    read: impl FnMut(usize, &mut [u8]) -> Result<(), E>,
-) -> Result<bool, E> {
-    // SAFETY: the caller's promise.
-    unsafe { restore_mapped(plan, chunk, crc, None, buffer, read) }
-}
-
-/// [`restore_passing`] that takes long contiguous tensors from `map`. Each byte of it is loaded once, so the
-/// checksum is that of the bytes in the tensors even if another process writes to the file.
-///
-/// # Safety
-///
 /// As [`restore_chunk`], and `map` is readable for `plan.len()` bytes.
-pub(crate) unsafe fn restore_mapped<E>(
+pub(crate) unsafe fn restore_passing<E>(
     plan: &Plan,
     chunk: usize,
     crc: u32,

@@ -363,12 +363,12 @@ fn chunk_read_in_pieces_is_fully_verified() {
                     Ok::<_, ()>(())
                 };
                 // SAFETY: as above.
-                let good = unsafe { restore_passing(&plan, chunk, *crc, &mut buffer, read) };
+                let good = unsafe { restore_passing(&plan, chunk, *crc, None, &mut buffer, read) };
                 assert_eq!(good, Ok(!damage), "seed {seed}");
             }
             // SAFETY: as above.
             let failed =
-                unsafe { restore_passing(&plan, chunk, *crc, &mut buffer, |_, _| Err(())) };
+                unsafe { restore_passing(&plan, chunk, *crc, None, &mut buffer, |_, _| Err(())) };
             assert_eq!(failed, Err(()), "seed {seed}");
         }
         for (tensor, before) in state.tensors.iter().zip(&before) {

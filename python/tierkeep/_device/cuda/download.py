@@ -93,21 +93,12 @@ class SideStream:
         # The tiny kernels must not wait for those of training. torch also takes the stream for a
         # graph's capture from its other pool.
         self.stream = sys.modules["torch"].cuda.Stream(gpu, priority=-1)
-        self._counter: Any = None
 
     @contextlib.contextmanager
     def selected(self) -> Iterator[None]:
         """Makes this the current stream of any thread."""
         with driver.calling(self.gpu), sys.modules["torch"].cuda.stream(self.stream):
             yield
-
-    def let_others_copy(self) -> None:
-        """Launches a tiny kernel. This must be the current stream."""
-        torch = sys.modules["torch"]
-        if self._counter is None:
-            with torch.inference_mode(False):
-                self._counter = torch.zeros(1, device=f"cuda:{self.gpu}")
-        self._counter.add_(1)
 
 
 class Download:
@@ -198,7 +189,7 @@ class Download:
                     )
                 self._launch(side, stages[0])
                 stages.popleft()
-                side.let_others_copy()
+                sys.modules["torch"].cuda._sleep(0)  # The tiny kernel. It needs no memory.
 
     def fail(self, failure: BaseException) -> None:
         """Starts no more copies. `wait` still waits for those that have started, because they must

@@ -103,7 +103,7 @@ class Gpu:
 
     def _launch(self, kernel: int, blocks: int, numbers: Sequence[int], table: bytes) -> None:
         values = [*map(ctypes.c_uint64, numbers), ctypes.create_string_buffer(table)]
-        arguments = (ctypes.c_void_p * len(values))(*map(ctypes.addressof, values))  # type: ignore[arg-type]
+        arguments = (ctypes.c_void_p * len(values))(*map(ctypes.addressof, values))
         stream = ctypes.c_void_p(sys.modules["torch"].cuda.current_stream(self.device).cuda_stream)
         sizes = (blocks, 1, 1, _THREADS, 1, 1, 0)
         with self._current():

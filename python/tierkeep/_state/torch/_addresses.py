@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from tierkeep._state import _tree, _types
@@ -133,7 +133,7 @@ class Addresses:
         ]
         in_use = {*map(id, self._around.tensors), *map(id, held)}
         olds, news = zip(*pairs.values(), strict=True)
-        overlapping = _overlapping([*self._around.tensors, *held, *olds, *news])
+        overlapping = _tensors.overlapping([*self._around.tensors, *held, *olds, *news])
         was_live = {*map(id, self._around.tensors), *map(id, self._old.values())}
         sources: dict[int, Any] = {}
         by_path: dict[Keys, Any] = {}
@@ -182,34 +182,37 @@ class Addresses:
 def _walk(roots: list[Any], change: Callable[[Keys, Any], Any]) -> None:
     """Replaces each tensor and float in these objects with the result of `change`."""
     seen: set[int] = set()
-
-    def visit(live: Any, path: Keys) -> Any:
-        if type(live) is float or _types.is_torch_tensor(live):
-            return change(path, live)
-        if type(live) in _tree.SCALARS or len(path) > _DEPTH_MAX:
-            return live
-        if isinstance(live, dict | list) or type(live) is tuple:
-            if len(live) > _ITEMS_MAX and not _is_inside(path):
-                return live
-            new: Any = list(live) if type(live) is tuple else live
-            is_changed = False
-            for key, value in list(_tree.items(live)):
-                # `==` of a tensor is no comparison of keys.
-                name = key if type(key) in (str, int) else id(key)
-                # `defaults` has the same rate as the groups, and no loader changes it.
-                is_skipped = name == "defaults" and path[-1:] == (_OPTIMIZER,)
-                if not is_skipped and (result := visit(value, (*path, name))) is not value:
-                    new[key], is_changed = result, True
-            return tuple(new) if is_changed and type(live) is tuple else live
-        if id(live) not in seen and _tree.is_object(live) and not _types.is_module(live):
-            seen.add(id(live))
-            is_scheduler = _rates.is_scheduler(live)
-            kind = _OPTIMIZER if _types.is_optimizer(live) else _SCHEDULER if is_scheduler else None
-            visit(getattr(live, "__dict__", None), (id(live), kind))
-        return live
-
     for root in roots:
-        visit(root, ())
+        _visit(root, (), change, seen)
+
+
+def _visit(live: Any, path: Keys, change: Callable[[Keys, Any], Any], seen: set[int]) -> Any:
+    if type(live) is float or _types.is_torch_tensor(live):
+        return change(path, live)
+    if type(live) in _tree.SCALARS or len(path) > _DEPTH_MAX:
+        return live
+    if isinstance(live, dict | list) or type(live) is tuple:
+        if len(live) > _ITEMS_MAX and not _is_inside(path):
+            return live
+        new: Any = list(live) if type(live) is tuple else live
+        is_changed = False
+        for key, value in list(_tree.items(live)):
+            # `==` of a tensor is no comparison of keys.
+            name = key if type(key) in (str, int) else id(key)
+            # `defaults` has the same rate as the groups, and no loader changes it.
+            is_skipped = name == "defaults" and path[-1:] == (_OPTIMIZER,)
+            if (
+                not is_skipped
+                and (result := _visit(value, (*path, name), change, seen)) is not value
+            ):
+                new[key], is_changed = result, True
+        return tuple(new) if is_changed and type(live) is tuple else live
+    if id(live) not in seen and _tree.is_object(live) and not _types.is_module(live):
+        seen.add(id(live))
+        is_scheduler = _rates.is_scheduler(live)
+        kind = _OPTIMIZER if _types.is_optimizer(live) else _SCHEDULER if is_scheduler else None
+        _visit(getattr(live, "__dict__", None), (id(live), kind), change, seen)
+    return live
 
 
 def _is_inside(path: Keys) -> bool:
@@ -237,21 +240,3 @@ def _is_same_number(one: Any, other: Any) -> bool:
 
 def _has_value(old: Any, new: Any) -> bool:
     return type(new) is not float and bool(_tensors.local(old).equal(_tensors.local(new)))
-
-
-def _overlapping(values: Iterable[Any]) -> Collection[int]:
-    """The ids of the tensors that share memory with another one."""
-    spans = []
-    for key, value in {id(value): value for value in values}.items():
-        if _tensors.has_bytes(memory := _tensors.local(value)) and memory.numel():
-            steps = zip(memory.shape, memory.stride(), strict=True)
-            size = (1 + sum((length - 1) * step for length, step in steps)) * memory.itemsize
-            spans.append((str(memory.device), memory.data_ptr(), size, key))
-    found: set[int] = set()
-    last, end, owner = "", 0, 0
-    for device, start, size, key in sorted(spans):
-        if device == last and start < end:
-            found.update((key, owner))
-        if device != last or start + size > end:
-            last, end, owner = device, start + size, key
-    return found

@@ -256,7 +256,7 @@ def cast_moments(optimizer: Any, casts: Collection[tuple[str, str]]) -> None:
                 state[name] = value.to(param.dtype)
 
 
-def return_to_cpu(optimizer: Any, param: Any, name: Any, old: Any) -> None:
+def return_to_cpu(optimizer: Any, param: Any, name: Any, old: Any, is_shared: bool) -> None:
     """Undoes the loader's move of a moment to the device of its parameter. `old` is the moment from
     before the load, or None. If that was on a GPU, the script wants it there now.
     """
@@ -264,9 +264,8 @@ def return_to_cpu(optimizer: Any, param: Any, name: Any, old: Any) -> None:
     new, has_old = moments.get(name), _types.is_torch_tensor(old)
     if not _types.is_torch_tensor(new) or new.is_cpu or (has_old and not old.is_cpu):
         return
-    new = new.cpu()
-    # torch's loader has got the old tensor, filled in place, unless that could not take the value.
-    moments[name] = old if has_old and old.dtype == new.dtype and old.equal(new) else new
+    fits = has_old and (old.dtype, old.shape) == (new.dtype, new.shape) and old.is_contiguous()
+    moments[name] = old.copy_(new.detach()) if fits and not is_shared else new.cpu()
 
 
 def load_optimizer(optimizer: Any, tree: Any, where: str) -> None:

@@ -145,6 +145,23 @@ def span(live: Any) -> tuple[int, int]:
     return (start := live.data_ptr()), start + (last + 1) * live.element_size()
 
 
+def overlapping(values: Iterable[Any]) -> set[int]:
+    """The ids of the tensors among `values` that may share memory with another one."""
+    spans = []
+    for key, value in {id(value): value for value in values}.items():
+        if is_dense(memory := local(value)) and not memory.is_nested and memory.numel():
+            spans.append((*span(memory), key))
+    found: set[int] = set()
+    end = owner = 0
+    # The host and all GPUs of a process have one address space. A tensor without memory is at 0.
+    for start, stop, key in sorted(spans):
+        if 0 < start < end:
+            found.update((key, owner))
+        if stop > end:
+            end, owner = stop, key
+    return found
+
+
 def one_of_each(tensor: Any, expanded: Any) -> Any:
     """`tensor` without the elements that `expanded` repeats. Both have the same shape."""
     for dim, stride in enumerate(expanded.stride()):
