@@ -7,6 +7,7 @@ finish, it describes the rest as a task (`node-agent/src/export/python.rs`).
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import importlib
 import json
 import os
@@ -22,6 +23,7 @@ from tierkeep._base._files import sync
 from tierkeep._cli.export._stored import TaskCheckpoint
 from tierkeep.errors import CheckpointNotFoundError, CorruptError, InvalidError, TierkeepError
 
+_MFD_CLOEXEC = 1
 _EXIT_CODES: dict[type, int] = {InvalidError: 2, CheckpointNotFoundError: 3, CorruptError: 4}
 
 
@@ -30,7 +32,8 @@ def export(arguments: list[str]) -> int:
     # Python's own handler would act on Ctrl-C only after the command has ended.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     # It has no name, because options may be secrets, and a pod may have no temporary directory.
-    with open(os.memfd_create("tierkeep-task"), "w+b") as file:
+    # conda's builds of Python lack `os.memfd_create`.
+    with open(ctypes.CDLL(None).memfd_create(b"tierkeep-task", _MFD_CLOEXEC), "w+b") as file:
         flag = f"--python-task=/proc/self/fd/{file.fileno()}"
         code = _tierkeep.command(["tierkeep", *_with(arguments, flag)])
         text = file.read()
