@@ -79,9 +79,9 @@ def prepare(args: argparse.Namespace, folder: Path) -> Variables:
         return {}
     os.environ.update(GPU_REPORT_SIMULATED="1", CUDA_VISIBLE_DEVICES="", JAX_PLATFORMS="cpu")
     os.environ["OMP_NUM_THREADS"] = "1"
-    (site := folder / "simulation").mkdir()
-    shutil.copy(machine.ROOT / "python/tests/fake_cuda.py", site / "sitecustomize.py")
-    return {"PYTHONPATH": machine.prepend("PYTHONPATH", site)}
+    (location := folder / "simulation").mkdir()
+    shutil.copy(machine.ROOT / "python/tests/fake_cuda.py", location / "sitecustomize.py")
+    return {"PYTHONPATH": machine.prepend("PYTHONPATH", location)}
 
 
 def run(args: argparse.Namespace, runner: Runner, simulation: Variables) -> None:

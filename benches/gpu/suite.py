@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import site
 import sys
 import venv
 from pathlib import Path
@@ -29,8 +28,8 @@ def _interpreter(folder: Path) -> Path:
         return Path(sys.executable)
     venv.create(folder, symlinks=True)
     (folder / "bin/tierkeep").symlink_to(command)
-    known = {*site.getsitepackages(), site.getusersitepackages()}
-    lines = [f"import site; site.addsitedir({path!r})\n" for path in sys.path if path in known]
+    known = [path for path in sys.path if path.endswith("-packages")]
+    lines = [f"import site; site.addsitedir({path!r})\n" for path in known]
     (next(folder.glob("lib/*/site-packages")) / "outer.pth").write_text("".join(lines))
     return folder / "bin/python"
 

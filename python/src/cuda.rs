@@ -8,7 +8,7 @@ use std::ffi::c_void;
 use pyo3::prelude::*;
 use tierkeep::{
     Error, Result,
-    restore::upload::{Channel, DeviceCopy, Link},
+    restore::sender::{Channel, DeviceCopy, Link},
 };
 
 /// `CUresult`

@@ -229,8 +229,8 @@ impl Found {
     /// Copies tensors, or boxes of them, into torch tensors or numpy arrays. Each item of `turns` is a
     /// list of (key, target). A target has the type and shape of what it receives, is on the CPU, and
     /// shares no memory with other targets of the same turn. All targets of a turn are filled before the
-    /// next turn is requested. A turn may also have an [`Upload`], and then gets its `sums`. Returns the tier that most bytes came from, and a sentence for each
-    /// damaged copy.
+    /// next turn is requested. A turn may also have an [`Upload`], and then gets its `sums`. Returns the tier
+    /// that most bytes came from, and a sentence for each damaged copy.
     #[pyo3(signature = (turns, threads = None))]
     fn read(
         &self,

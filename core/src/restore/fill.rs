@@ -27,9 +27,9 @@ use super::{
     cached::CachedFile,
     priority::RESTORES,
     reshard::Catalog,
-    shard::{READERS, ReadReport, ShardReader, read_chunk, run_on},
+    sender::{ReadFrom, Sender, ShardUpload, Upload},
+    shard::{PIECE_BYTES, READERS, ReadReport, ShardReader, read_chunk, run_on},
     sources::RestoreEnd,
-    upload::{ReadFrom, Sender, ShardUpload, Upload},
 };
 use crate::{
     error::{Error, ErrorKind, Result},
@@ -38,10 +38,6 @@ use crate::{
     tier::{Source, TierKind, packed::reader},
     util::{buffer::AlignedBuf, events::add, notify::locked, share::scaled},
 };
-
-/// Bytes that are read from memory at a time. This many still are in the second-level cache when
-/// they are checked and copied.
-pub(super) const PIECE_BYTES: usize = 256 << 10;
 
 /// The state of reading one copy.
 #[derive(Default)]

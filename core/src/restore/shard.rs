@@ -51,6 +51,10 @@ use crate::{
 /// buffers of 4 MiB take 16 MiB.
 pub(crate) const READERS: usize = 4;
 
+/// Bytes that are read from memory at a time. This many still are in the second-level cache when
+/// they are checked and copied.
+pub(super) const PIECE_BYTES: usize = 256 << 10;
+
 /// A shard and the copies from which it can be read, nearest first.
 #[derive(Clone, Debug)]
 pub struct ShardReader {

@@ -271,7 +271,7 @@ def test_pinning_leaves_time_to_training_unless_a_save_waits(cuda, monkeypatch):
         slots.pin("cuda:0", address, len(memory))
         assert rests == [(True, is_urgent)] * 3
         slots.unpin(address)
-        slots.hurry()
+        slots.expedite()
 
 
 def save_and_check(ckpt: tierkeep.Checkpointer, run: Path, step: int, kib: int) -> None:

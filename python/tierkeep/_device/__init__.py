@@ -48,7 +48,7 @@ class Devices:
 
     def will_save(self) -> None:
         """Waits for the queued kernels if the save would, so that they do not count as stall."""
-        self._slots.hurry()
+        self._slots.expedite()
         last = self._last and self._last.plan
         if self._checks.left > 0 or not (last and last.late):
             self.wait_for_training()

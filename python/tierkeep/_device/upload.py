@@ -1,4 +1,4 @@
-"""Lets the core's reading threads fill tensors on NVIDIA GPUs (`core/src/restore/upload.rs`)."""
+"""Lets the core's reading threads fill tensors on NVIDIA GPUs (`core/src/restore/sender.rs`)."""
 
 from __future__ import annotations
 

@@ -69,7 +69,7 @@ class PinnedSlots:
         slot = self._slots.pop(address, None)
         return slot is None or slot.release()
 
-    def hurry(self) -> None:
+    def expedite(self) -> None:
         """Leaves no time to training until the next save has its slot."""
         self._is_urgent.set()
 
