@@ -7,6 +7,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import itertools
+import types
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -72,6 +73,19 @@ class Holder:
         self.rate = self.optimizer.param_groups[0]["lr"]
 
 
+class Nested:
+    """Has the optimizer inside a plain object."""
+
+    def __init__(self, optimizer: Any, scheduler: Any) -> None:
+        self.parts = types.SimpleNamespace(holder=Holder(optimizer, scheduler))
+
+    def state_dict(self) -> State:
+        return self.parts.holder.state_dict()
+
+    def load_state_dict(self, state: State) -> None:
+        self.parts.holder.load_state_dict(state)
+
+
 OPTIMIZERS = {
     "AdamW": torch.optim.AdamW,
     "Adamax": torch.optim.Adamax,
@@ -92,6 +106,7 @@ FORMS = {
     "dict": lambda job: {"model": job.model, "optimizer": job.optimizer, "sched": job.scheduler},
     "named": lambda job: training_state(job.model, job.optimizer, scheduler=job.scheduler),
     "holder": lambda job: {"model": job.model, "holder": Holder(job.optimizer, job.scheduler)},
+    "nested": lambda job: {"model": job.model, "outer": Nested(job.optimizer, job.scheduler)},
 }
 
 

@@ -136,3 +136,26 @@ def test_restore_before_the_first_use_of_cuda_outlasts_the_seed(run: Path) -> No
         ckpt.restore({"rng": tierkeep.Rng()})
         assert not cuda.contexts
         assert torch.rand(4, device="cuda:1").tolist() == expected
+
+
+@pytest.mark.parametrize("way", ["loop", "Rng"])
+@pytest.mark.parametrize(
+    ("before", "now"), [((0,), (1,)), ((1,), (0,)), ((0, 1), (1, 0)), ((0,), (3,))], ids=str
+)
+def test_generators_follow_the_parameters_without_set_device(run, way, before, now):
+    def train(path, gpus, steps):
+        with simulated(max(gpus) + 1), tierkeep.Checkpointer(path) as ckpt:
+            torch.manual_seed(7)
+            model = torch.nn.Sequential(*(torch.nn.Linear(2, 2).to(gpu) for gpu in gpus))
+            state = {"model": model} | ({"rng": tierkeep.Rng()} if way == "Rng" else {})
+            for _ in ckpt.loop(state, steps):
+                # Each stage of the model draws another amount.
+                drawn = [
+                    torch.rand(1, device=gpu).item()
+                    for stage, gpu in enumerate(gpus, 1)
+                    for _ in range(stage)
+                ]
+        return drawn
+
+    train(run, before, 2)
+    assert train(run, now, 3) == train(run.with_name("plain"), before, 3)

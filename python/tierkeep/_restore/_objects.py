@@ -22,7 +22,7 @@ from tierkeep._restore._modules import ModulePlan
 from tierkeep._restore._optimizers import Optimizers
 from tierkeep._state import _encoded, _markers, _types
 from tierkeep._state._paths import Keys, place
-from tierkeep._state._rng import Rng, for_other_rank
+from tierkeep._state._rng import Rng, for_other_gpus, for_other_rank
 from tierkeep._state.torch import _data_position, _rates, _shard_sums, _stateful, _tensors
 from tierkeep._state.torch._modules import module_state
 from tierkeep._state.torch._trained import Base, Trained
@@ -182,8 +182,11 @@ class Objects:
         if rank is None and live.has_other_seed(state):
             rank = self._context.job.guest
         if rank is None:
-            is_own = self._context.job.guest is None
-            _stateful.load(live, state if is_own else for_other_rank(state), place(keys))
+            if self._context.job.guest is None:
+                state = for_other_gpus(state, self._context.builder.placement.moves)
+            else:
+                state = for_other_rank(state)
+            _stateful.load(live, state, place(keys))
         else:
             live.load_for_rank(state, rank)
 

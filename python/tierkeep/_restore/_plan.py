@@ -213,7 +213,7 @@ def planned(found: Found, state: Any, options: RestoreOptions) -> tuple[Plan, Ma
         if record is not None:
             builder = plan.context.builder
             builder.strides, builder.requires_grad = record.strides, set(record.requires_grad)
-        if record is not None and record.devices:
+        if record is not None and (record.devices or record.param_devices):
             is_same_rank = options.rank in (None, found.rank)
             plan.context.builder.placement = Placement(
                 record.devices, record.param_devices, param_devices(state), is_same_rank

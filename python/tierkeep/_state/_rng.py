@@ -12,7 +12,7 @@ import logging
 import random
 import sys
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from tierkeep._base.settings._versions import module_if_has
@@ -38,9 +38,10 @@ class Rng:
     generators that you have created yourself (`torch.Generator`, `numpy.random.Generator`), so add
     their state separately.
 
-    If you resume with more saving ranks than before, the checkpoint has no generators for the new
-    ranks. Each of them then gets a random sequence of its own, which is derived from the saved
-    generators and from its rank number.
+    If a rank resumes with its parameters on another GPU, that GPU continues the random sequence of
+    the old one. If you resume with more saving ranks than before, the checkpoint has no generators
+    for the new ranks. Each of them then gets a random sequence of its own, which is derived from
+    the saved generators and from its rank number.
 
     With `ranks=[0]`, the checkpoint has only the generators of rank 0, so the other ranks resume
     from those. If your script has passed the same seed to `torch.manual_seed` on ranks 0 and 1,
@@ -169,6 +170,22 @@ def is_generator(value: Any) -> bool:
     if of_numpy := module_if_has("numpy.random", "Generator"):
         kinds += [of_numpy.Generator, of_numpy.RandomState]
     return type(value) in kinds
+
+
+def for_other_gpus(state: dict[str, Any], moves: Mapping[str, str | None]) -> dict[str, Any]:
+    """Adapts the state of an `Rng` to a model that has moved, as from `cuda:0` to `cuda:1`. The
+    script need not have made its GPU the current one.
+    """
+    pairs = [(old.partition(":"), new.partition(":")) for old, new in moves.items() if new]
+    for kind in filter(state.get, GPU_KINDS):
+        saved = state[kind]
+        own = [(int(old[2]), int(new[2])) for old, new in pairs if old[0] == new[0] == kind]
+        if any(old != new for old, new in own):
+            states = [*saved, *saved[-1:] * (1 + max(new for _, new in own) - len(saved))]
+            for old, new in reversed(own):
+                states[new] = saved[old]
+            state = {**state, kind: states, f"{kind}_device": None}
+    return state
 
 
 def for_other_rank(state: dict[str, Any]) -> dict[str, Any]:

@@ -27,9 +27,10 @@ from tierkeep._job.loop.other_loaders import OtherLoaders
 from tierkeep._restore._builder import without_tensors
 from tierkeep._run._session import Session
 from tierkeep._state import _tree
-from tierkeep._state._rng import Rng, for_other_rank, separate
+from tierkeep._state._rng import Rng, for_other_gpus, for_other_rank, separate
 from tierkeep._state._script import Record, only_record
 from tierkeep._state.torch import _rates
+from tierkeep._state.torch._placement import moves, param_devices
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -52,6 +53,7 @@ class Progress:
         self._in_state = set(map(id, objects))
         self._schedulers = [_rates.unwrapped(one) for one in objects if _rates.is_scheduler(one)]
         self._rng = None if any(isinstance(live, Rng) for live in objects) else Rng()
+        self._devices = param_devices(state)
         self._generators = Generators(data)
         self._others = OtherLoaders(session.changes, parts_of(data).values())
         self._objects: list[Any] = []
@@ -133,7 +135,8 @@ class Progress:
             return
         state = self._saved["rng"]
         if record.rank == self._rank:
-            self._rng.load_state_dict(state)
+            moved = moves(record.param_devices, self._devices)
+            self._rng.load_state_dict(for_other_gpus(state, moved))
         elif self._rng.has_other_seed(state):
             self._rng.load_for_rank(state, self._rank)
         else:

@@ -14,6 +14,7 @@ refers to the old ones. So after a load, each old tensor gets the new value and 
 from __future__ import annotations
 
 import functools
+import types
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -26,6 +27,8 @@ _GROUPS = "param_groups"
 #: In a path, these precede the attributes of an optimizer and of a scheduler.
 _OPTIMIZER, _SCHEDULER = object(), object()
 _DEPTH_MAX = 12
+#: This reaches through two objects without a state. More of them could lead to the entire program.
+_PLAIN_DEPTH_MAX = 5
 #: Outside optimizers and schedulers, a larger container holds data.
 _ITEMS_MAX = 256
 
@@ -207,11 +210,15 @@ def _visit(live: Any, path: Keys, change: Callable[[Keys, Any], Any], seen: set[
             ):
                 new[key], is_changed = result, True
         return tuple(new) if is_changed and type(live) is tuple else live
-    if id(live) not in seen and _tree.is_object(live) and not _types.is_module(live):
+    if id(live) in seen or _types.is_module(live) or isinstance(live, types.ModuleType):
+        return live
+    if _tree.is_object(live):
         seen.add(id(live))
         is_scheduler = _rates.is_scheduler(live)
         kind = _OPTIMIZER if _types.is_optimizer(live) else _SCHEDULER if is_scheduler else None
         _visit(getattr(live, "__dict__", None), (id(live), kind), change, seen)
+    elif len(path) <= _PLAIN_DEPTH_MAX and not _is_inside(path):
+        _visit(getattr(live, "__dict__", None), (*path, None), change, seen)
     return live
 
 

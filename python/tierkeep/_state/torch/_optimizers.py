@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import types
 from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
@@ -64,7 +65,9 @@ def held_by(live: Any, depth: int = 4) -> Iterator[Any]:
     if _types.is_optimizer(live) and hasattr(live, "_optimizer_state_dict_post_hooks"):
         yield live
     elif depth:
-        below = getattr(live, "__dict__", {}) if _tree.is_object(live) else _tree.children(live)
+        below = None if _tree.is_object(live) else _tree.children(live)
+        if below is None and not isinstance(live, type | types.ModuleType):
+            below = getattr(live, "__dict__", None)
         for _, value in _tree.items(below) if below and len(below) <= _HELD_MAX else ():
             yield from held_by(value, depth - 1)
 

@@ -18,15 +18,20 @@ _CPU = "cpu"
 
 
 def param_devices(state: Any) -> list[str]:
-    """The devices of the parameters of the state's modules and optimizers, in order."""
+    """The devices of the parameters of the state's modules and optimizers, in their order."""
     modules, optimizers = _reach.objects(state)
     params = [param for module in modules.values() for param in module.parameters()]
     for live in optimizers.values():
         groups = _reach.groups_of(_optimizers.unnamed(live))
         params += [param for group in groups for param in group["params"]]
-    devices = {param.device for param in params if _types.is_torch_tensor(param)}
-    known = [device for device in devices if device.type in (_CPU, *GPU_KINDS)]
-    return [str(one) for one in sorted(known, key=lambda one: (one.type, one.index or 0))]
+    devices = dict.fromkeys(param.device for param in params if _types.is_torch_tensor(param))
+    return [str(device) for device in devices if device.type in (_CPU, *GPU_KINDS)]
+
+
+def moves(before: list[str] | None, now: list[str]) -> dict[str, str | None]:
+    """Maps each GPU that had parameters to the one that has them now; to None if none has any."""
+    old, new = ([one for one in devices if one != _CPU] for devices in (before or [], now))
+    return {gpu: new[at % len(new)] if new else None for at, gpu in enumerate(old)}
 
 
 class Placement:
@@ -48,6 +53,7 @@ class Placement:
     ) -> None:
         self._saved = {name: device for device, names in (saved or {}).items() for name in names}
         self._before, self._now, self._is_same_rank = before or [], now or [], is_same_rank
+        self.moves = moves(before, self._now)
         #: Whether some tensor was saved from a GPU.
         self.has_gpu = any(device != _CPU for device in saved or ())
 
@@ -56,9 +62,9 @@ class Placement:
         device = self._saved_device(saved)
         if device is None or device == _CPU:
             return None
-        before, now = ([one for one in of if one != _CPU] for of in (self._before, self._now))
-        if device in before:
-            return now[before.index(device) % len(now)] if now else None
+        if device in self.moves:
+            return self.moves[device]
+        before, now = [*self.moves], [one for one in self._now if one != _CPU]
         kind, _, index = device.partition(":")
         gpus = getattr(sys.modules["torch"], kind, None) if kind in GPU_KINDS else None
         count = gpus.device_count() if gpus and gpus.is_available() else 0
