@@ -11,6 +11,7 @@ import types
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -424,3 +425,14 @@ def test_state_on_the_cpu_beside_a_parameter_on_the_gpu_keeps_its_address(
     restore(run, second)
     assert second["optimizer"].state[second["model"].weight]["host"] is host
     assert host.tolist() == [4, 4]
+
+
+def test_endless_chain_of_objects_beside_an_optimizer_is_no_error(run: Path) -> None:
+    first, second = Job("cpu"), Job("cpu")
+    second.optimizer.reporter = mock.Mock()  # It has every attribute.
+    for job in (first, second):
+        del job.state["sched"]
+    save(run, first.state, first.train)
+    before = second.addresses()
+    restore(run, second.state)
+    assert second.addresses() == before

@@ -27,6 +27,8 @@ _GROUPS = "param_groups"
 #: In a path, these precede the attributes of an optimizer and of a scheduler.
 _OPTIMIZER, _SCHEDULER = object(), object()
 _DEPTH_MAX = 12
+#: Objects inside each other. A proxy may create a new one for each attribute that is asked for.
+_OBJECTS_MAX = 8
 #: This reaches through two objects without a state. More of them could lead to the entire program.
 _PLAIN_DEPTH_MAX = 5
 #: Outside optimizers and schedulers, a larger container holds data.
@@ -186,10 +188,12 @@ def _walk(roots: list[Any], change: Callable[[Keys, Any], Any]) -> None:
     """Replaces each tensor and float in these objects with the result of `change`."""
     seen: set[int] = set()
     for root in roots:
-        _visit(root, (), change, seen)
+        _visit(root, (), change, seen, _OBJECTS_MAX)
 
 
-def _visit(live: Any, path: Keys, change: Callable[[Keys, Any], Any], seen: set[int]) -> Any:
+def _visit(
+    live: Any, path: Keys, change: Callable[[Keys, Any], Any], seen: set[int], objects: int
+) -> Any:
     if type(live) is float or _types.is_torch_tensor(live):
         return change(path, live)
     if type(live) in _tree.SCALARS or len(path) > _DEPTH_MAX:
@@ -206,19 +210,24 @@ def _visit(live: Any, path: Keys, change: Callable[[Keys, Any], Any], seen: set[
             is_skipped = name == "defaults" and path[-1:] == (_OPTIMIZER,)
             if (
                 not is_skipped
-                and (result := _visit(value, (*path, name), change, seen)) is not value
+                and (result := _visit(value, (*path, name), change, seen, objects)) is not value
             ):
                 new[key], is_changed = result, True
         return tuple(new) if is_changed and type(live) is tuple else live
-    if id(live) in seen or _types.is_module(live) or isinstance(live, types.ModuleType):
+    if (
+        not objects
+        or id(live) in seen
+        or _types.is_module(live)
+        or isinstance(live, types.ModuleType)
+    ):
         return live
     if _tree.is_object(live):
         seen.add(id(live))
         is_scheduler = _rates.is_scheduler(live)
         kind = _OPTIMIZER if _types.is_optimizer(live) else _SCHEDULER if is_scheduler else None
-        _visit(getattr(live, "__dict__", None), (id(live), kind), change, seen)
+        _visit(getattr(live, "__dict__", None), (id(live), kind), change, seen, objects - 1)
     elif len(path) <= _PLAIN_DEPTH_MAX and not _is_inside(path):
-        _visit(getattr(live, "__dict__", None), (*path, None), change, seen)
+        _visit(getattr(live, "__dict__", None), (*path, None), change, seen, objects - 1)
     return live
 
 
