@@ -398,14 +398,15 @@ class FakeCuda:
 
     def storages_at(self, addresses: Any) -> list[Any]:
         """The device memory that contains one of these addresses."""
-        known = sorted(addresses)
+        known, found = sorted(addresses), []
         with unsimulated():
-            return [
-                one
-                for one in list(self._storages.values())
-                if bisect.bisect_left(known, start := one.data_ptr())
-                < bisect.bisect_left(known, start + one.nbytes())
-            ]
+            for one in list(self._storages.values()):
+                # An older torch would otherwise free a storage that was found by a weak reference.
+                getattr(one, "_fix_weakref", lambda: None)()
+                first = bisect.bisect_left(known, one.data_ptr())
+                if first < len(known) and known[first] < one.data_ptr() + one.nbytes():
+                    found.append(one)
+        return found
 
     def check_wait(self) -> None:
         if self.is_capturing and self.driver.thread.mode != 2:

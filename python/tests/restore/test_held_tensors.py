@@ -132,6 +132,11 @@ class Job:
             group["foreach"] = False  # On a GPU, the default refuses a rate that is a tensor.
         self.scheduler = SCHEDULERS[scheduler](self.optimizer)
         self.update()
+        # An older torch shares this tensor, and its loader separates the two.
+        self.shares_base = (
+            self.optimizer.param_groups[0]["initial_lr"]
+            is getattr(self.scheduler, "base_lrs", [None])[0]
+        )
         self.state = FORMS[form](self)
 
     def update(self) -> None:
@@ -148,7 +153,8 @@ class Job:
         schedulers = getattr(self.scheduler, "_schedulers", [self.scheduler])
         dicts = [*self.optimizer.state.values(), *self.optimizer.param_groups]
         tree = [[one[name] for name in sorted(one)] for one in dicts]
-        leaves = torch.utils._pytree.tree_leaves([tree, [one.base_lrs for one in schedulers]])
+        bases = [] if self.shares_base else [one.base_lrs for one in schedulers]
+        leaves = torch.utils._pytree.tree_leaves([tree, bases])
         return list(filter(torch.is_tensor, leaves))
 
     def addresses(self) -> list[tuple[int, int]]:
@@ -169,6 +175,8 @@ def test_tensors_keep_their_addresses_and_training_continues_exactly(
     run: Path, device: str, optimizer: str, scheduler: str, form: str, rates: tuple[float, ...]
 ) -> None:
     first, second = (Job(device, optimizer, scheduler, form, rates) for _ in range(2))
+    if (group := first.optimizer.param_groups[0])["lr"] is group["initial_lr"]:
+        pytest.skip("this torch's SequentialLR overwrites its initial rate if that is a tensor")
     save(run, first.state, first.train)
     before = second.addresses()
     restore(run, second.state)

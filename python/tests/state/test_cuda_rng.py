@@ -146,7 +146,7 @@ def test_generators_follow_the_parameters_without_set_device(run, way, before, n
     def train(path, gpus, steps):
         with simulated(max(gpus) + 1), tierkeep.Checkpointer(path) as ckpt:
             torch.manual_seed(7)
-            model = torch.nn.Sequential(*(torch.nn.Linear(2, 2).to(gpu) for gpu in gpus))
+            model = torch.nn.Sequential(*(torch.nn.Linear(2, 2).to(f"cuda:{gpu}") for gpu in gpus))
             state = {"model": model} | ({"rng": tierkeep.Rng()} if way == "Rng" else {})
             for _ in ckpt.loop(state, steps):
                 # Each stage of the model draws another amount.
