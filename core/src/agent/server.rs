@@ -335,8 +335,7 @@ impl AgentServer {
             }
             host.connected.fetch_sub(1, Ordering::AcqRel);
         };
-        let spawned = std::thread::Builder::new().name("tierkeep-trainer".into()).spawn(serve);
-        if let Err(e) = spawned {
+        if let Err(e) = thread::try_spawn("tierkeep-trainer", serve) {
             self.connected.fetch_sub(1, Ordering::AcqRel);
             tracing::error!("could not start a thread for a client process: {e}");
         }
@@ -435,8 +434,7 @@ impl AgentServer {
                 hosted.end(CloseMode::HandOver);
                 let _ = done.send(()); // The receiver may be gone.
             };
-            let thread = std::thread::Builder::new().name("tierkeep-ending".into());
-            if let Err(e) = thread.spawn(end) {
+            if let Err(e) = thread::try_spawn("tierkeep-ending", end) {
                 tracing::error!("could not start a thread to close a rank's session: {e}");
             }
         }

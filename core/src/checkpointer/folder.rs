@@ -40,6 +40,7 @@ use crate::{
     util::{
         clock::{Clock, Deadline, SystemClock},
         files::{link_tree, make_dirs},
+        thread,
     },
 };
 
@@ -277,6 +278,6 @@ fn read_bucket(config: &Config, bucket: &Bucket) -> Option<Attempts> {
     let tier = object::open(&bucket.url, &bucket.options).ok()?;
     let (done, answer) = mpsc::channel();
     let read = move || done.send(Attempts::load(&[&*tier])).is_ok();
-    std::thread::Builder::new().spawn(read).ok()?;
+    thread::spawn("tierkeep-ask", read).ok()?;
     answer.recv_timeout(BUCKET_WAIT).ok()?.ok()
 }

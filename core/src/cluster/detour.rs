@@ -33,6 +33,7 @@ use crate::{
     util::{
         clock::{Clock, SystemClock},
         notify::locked,
+        thread,
     },
 };
 
@@ -81,7 +82,7 @@ impl Detour {
             let answer = answer.clone();
             // After a failure, the sender asks again.
             let reply = move || drop(mailbox.reply(&id, &answer(request)));
-            let _ = std::thread::Builder::new().name("tierkeep-reply".into()).spawn(reply);
+            let _ = thread::spawn("tierkeep-reply", reply);
         }
         let is_expected = locked(&self.last_request).is_some_and(|last| now < last + EXPECTED_FOR);
         if is_expected { 2 * POLL } else { ROUND }

@@ -566,7 +566,7 @@ fn undecided(further: Error, own: Error) -> Error {
     if further.kind() == ErrorKind::Unavailable { further } else { own }
 }
 
-pub(crate) fn run_on(threads: usize, work: &(impl Fn() + Sync)) {
+pub(crate) fn run_on(threads: usize, work: &(dyn Fn() + Sync)) {
     if threads <= 1 {
         return work();
     }

@@ -36,12 +36,10 @@
 
 use std::{
     ops::Range,
-    panic,
     sync::{
-        OnceLock,
+        Mutex, OnceLock,
         atomic::{AtomicUsize, Ordering},
     },
-    thread,
 };
 
 use crc32fast::Hasher;
@@ -58,6 +56,7 @@ pub use self::{
     words::{Factors, word_sums},
 };
 use super::strided::Address;
+use crate::util::{notify::locked, thread};
 
 /// [`BLOCK_BYTES`] for a strided piece. The more rows of a transpose it has, the longer are the runs of bytes
 /// in the tensor.
@@ -259,7 +258,7 @@ fn cores_and_ranks() -> (usize, usize) {
     static KNOWN: OnceLock<(usize, usize)> = OnceLock::new();
     *KNOWN.get_or_init(|| {
         let ranks = crate::util::share::local_ranks(|name| std::env::var(name).ok());
-        (thread::available_parallelism().map_or(1, usize::from), ranks)
+        (std::thread::available_parallelism().map_or(1, usize::from), ranks)
     })
 }
 
@@ -479,22 +478,13 @@ pub(super) fn on_threads<T: Send>(
     work: impl Fn(usize) -> Option<T> + Sync,
 ) -> Vec<T> {
     let next = AtomicUsize::new(0);
-    let take = || {
+    let found = Mutex::new(Vec::new());
+    thread::share("tierkeep-copy", threads.min(count), &|| {
         let claim = || Some(next.fetch_add(1, Ordering::Relaxed)).filter(|n| *n < count);
-        std::iter::from_fn(claim).filter_map(&work).collect::<Vec<T>>()
-    };
-    thread::scope(|scope| {
-        let helpers: Vec<_> = (1..threads.min(count))
-            .map_while(|_| {
-                thread::Builder::new().name("tierkeep-copy".into()).spawn_scoped(scope, take).ok()
-            })
-            .collect();
-        let mut found = take();
-        for helper in helpers {
-            found.extend(helper.join().unwrap_or_else(|payload| panic::resume_unwind(payload)));
-        }
-        found
-    })
+        let mut own: Vec<T> = std::iter::from_fn(claim).filter_map(&work).collect();
+        locked(&found).append(&mut own);
+    });
+    std::mem::take(&mut *locked(&found))
 }
 
 pub(crate) mod checksum;

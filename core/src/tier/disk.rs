@@ -50,7 +50,7 @@ use crate::{
         mount::is_local,
         mount_table::mount_point,
         notify::locked,
-        sys,
+        sys, thread,
     },
 };
 
@@ -496,7 +496,7 @@ fn close_behind(file: File) {
         }
     };
     // If no thread starts, the file is closed here.
-    let _ = std::thread::Builder::new().name("tierkeep-close".into()).spawn(close);
+    let _ = thread::spawn("tierkeep-close", close);
 }
 
 /// Writes the payload to an open file of any length, and cuts the file to the payload's length.

@@ -11,7 +11,7 @@ use std::sync::{
 
 use crate::{
     error::{Error, Result},
-    util::notify::locked,
+    util::{notify::locked, thread},
 };
 
 /// Calls `task` for each item of `all`, for up to `most` at a time. Returns the results in the order of
@@ -22,7 +22,7 @@ pub(crate) fn parallel_map<T: Sync, R: Send>(
     task: impl Fn(&T) -> R + Sync,
 ) -> Vec<R> {
     let done = run_parallel(most, all, &AtomicBool::new(false), &task);
-    done.into_iter().map(|(_, result)| result).collect()
+    done.into_iter().flatten().collect()
 }
 
 /// As [`parallel_map`], but starts no other item after one has failed.
@@ -41,7 +41,7 @@ pub(crate) fn try_parallel_map<T: Sync, R: Send>(
         result
     };
     let done = run_parallel(most, all, &failed, &run_one);
-    let done = done.into_iter().map(|(_, result)| result).collect::<Result<Vec<R>>>()?;
+    let done = done.into_iter().flatten().collect::<Result<Vec<R>>>()?;
     if done.len() == all.len() {
         Ok(done)
     } else {
@@ -49,34 +49,25 @@ pub(crate) fn try_parallel_map<T: Sync, R: Send>(
     }
 }
 
+/// The result of each item, or `None` if `over` was set before it began.
 fn run_parallel<T: Sync, R: Send>(
     most: usize,
     all: &[T],
     over: &AtomicBool,
-    task: &(impl Fn(&T) -> R + Sync),
-) -> Vec<(usize, R)> {
+    task: &(dyn Fn(&T) -> R + Sync),
+) -> Vec<Option<R>> {
     let next = AtomicUsize::new(0);
-    let done = Mutex::new(Vec::with_capacity(all.len()));
+    let done = Mutex::new(all.iter().map(|_| None).collect::<Vec<_>>());
     let work = || {
         while !over.load(Ordering::Relaxed) {
             let index = next.fetch_add(1, Ordering::Relaxed);
             let Some(one) = all.get(index) else { return };
             let result = task(one);
-            locked(&done).push((index, result));
+            locked(&done)[index] = Some(result);
         }
     };
-    std::thread::scope(|scope| {
-        for _ in 1..most.min(all.len()) {
-            let thread = std::thread::Builder::new().name("tierkeep-ask".into());
-            if thread.spawn_scoped(scope, work).is_err() {
-                break;
-            }
-        }
-        work();
-    });
-    let mut done = std::mem::take(&mut *locked(&done));
-    done.sort_unstable_by_key(|(index, _)| *index);
-    done
+    thread::share("tierkeep-ask", most.min(all.len()), &work);
+    std::mem::take(&mut *locked(&done))
 }
 
 #[cfg(test)]

@@ -182,7 +182,7 @@ fn reconnect(
             shared.republish(&connection, publish);
         }
     };
-    if let Err(e) = std::thread::Builder::new().name("tierkeep-publish".into()).spawn(work) {
+    if let Err(e) = thread::try_spawn("tierkeep-publish", work) {
         tracing::error!("could not start a thread to register saved steps with the agent: {e}");
     }
 }

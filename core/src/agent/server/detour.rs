@@ -12,7 +12,10 @@ use crate::{
         detour::{Detour, ROUND},
         mailbox::Mailbox,
     },
-    util::clock::{Clock, SystemClock},
+    util::{
+        clock::{Clock, SystemClock},
+        thread,
+    },
 };
 
 /// Adds that way to `network`. The loops end with the agent.
@@ -26,7 +29,7 @@ pub(super) fn add(service: &Arc<PeerService>, network: Arc<dyn Network>) -> Arc<
                 SystemClock.pause(pause.unwrap_or(ROUND));
             }
         };
-        if let Err(e) = std::thread::Builder::new().name("tierkeep-detour".into()).spawn(run) {
+        if let Err(e) = thread::try_spawn("tierkeep-detour", run) {
             tracing::error!("could not start a thread for requests through the folder: {e}");
         }
     }

@@ -18,7 +18,10 @@ use super::{
 };
 use crate::{
     session::CloseMode,
-    util::clock::{Clock, Deadline},
+    util::{
+        clock::{Clock, Deadline},
+        thread,
+    },
 };
 
 impl AgentServer {
@@ -59,8 +62,7 @@ impl AgentServer {
                 {
                     let host = self.clone();
                     let maintain = move || host.retire_or_recover(&place, &rank_entry, &hosted);
-                    let thread = std::thread::Builder::new().name("tierkeep-care".into());
-                    if let Err(e) = thread.spawn(maintain) {
+                    if let Err(e) = thread::try_spawn("tierkeep-care", maintain) {
                         tracing::error!("could not start a thread to clean up idle ranks: {e}");
                     }
                 }

@@ -47,6 +47,7 @@ use crate::{
         backoff::Backoff,
         clock::{Clock, Deadline},
         notify::locked,
+        thread,
     },
 };
 
@@ -477,7 +478,7 @@ fn turns(node: &NodeState) -> (Duration, Duration) {
 
 /// Runs `work` on a thread of its own, because it acts as a run's user, and a disk may hang.
 fn spawn(work: impl FnOnce() + Send + 'static) {
-    if let Err(e) = std::thread::Builder::new().name("tierkeep-ram".into()).spawn(work) {
+    if let Err(e) = thread::try_spawn("tierkeep-ram", work) {
         tracing::error!("could not start a thread to free memory: {e}");
     }
 }

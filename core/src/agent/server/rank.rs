@@ -29,7 +29,7 @@ use crate::{
         local::{LocalAttempt, LocalSession},
     },
     tier::memory::slots::SlotGuard,
-    util::{clock::Clock, notify::locked},
+    util::{clock::Clock, notify::locked, thread},
 };
 
 /// A slot that the trainer is filling.
@@ -298,7 +298,7 @@ impl HostedRank {
                 tracing::debug!("could not record the death of rank {rank}: {}", e.chain());
             }
         };
-        if let Err(e) = std::thread::Builder::new().name("tierkeep-decide".into()).spawn(record) {
+        if let Err(e) = thread::try_spawn("tierkeep-decide", record) {
             tracing::error!("could not start a thread to record the death of rank {rank}: {e}");
         }
     }

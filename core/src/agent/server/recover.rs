@@ -35,7 +35,7 @@ use crate::{
     error::{Context, Error, Result},
     format::paths::{AGENT_RANKS, agent_rank_file},
     ids::{AttemptRef, Rank},
-    util::{files::write_note, notify::locked, umask::Umask},
+    util::{files::write_note, notify::locked, thread, umask::Umask},
 };
 
 /// Such a file has some hundred bytes. No agent writes a longer one.
@@ -156,7 +156,7 @@ impl AgentServer {
                 tracing::warn!("could not recover {}: {}", file.display(), e.chain());
             }
         };
-        if let Err(e) = std::thread::Builder::new().name("tierkeep-left".into()).spawn(own) {
+        if let Err(e) = thread::try_spawn("tierkeep-left", own) {
             tracing::error!(
                 "could not start a thread to recover the checkpoints from before the agent's \
                  restart: {e}"

@@ -36,7 +36,7 @@ use crate::{
     restore::origin::Origin,
     session::CloseMode,
     tier::memory::MemoryTier,
-    util::{lock, notify::locked, umask::Umask},
+    util::{lock, notify::locked, thread, umask::Umask},
 };
 
 /// The run that a rank of another node belongs to, and the replicas that this node holds for that rank.
@@ -276,7 +276,7 @@ impl Replicas {
                     );
                 }
             };
-            if let Err(e) = std::thread::Builder::new().name("tierkeep-held".into()).spawn(know) {
+            if let Err(e) = thread::try_spawn("tierkeep-held", know) {
                 tracing::error!("could not start a thread to recover replicas: {e}");
             }
         }

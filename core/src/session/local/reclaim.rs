@@ -58,6 +58,7 @@ use crate::{
         lock::{LIVE, Ownership, is_held, live_lock},
         notify::locked,
         sys::host,
+        thread,
     },
 };
 
@@ -246,7 +247,7 @@ impl DeadRun {
         let (done, answer) = mpsc::channel();
         if locked(&ASKED).insert(self.dir.clone()) {
             // Without a thread there is no answer, and the steps stay.
-            let _ = std::thread::Builder::new().spawn(move || done.send(ask()).is_ok());
+            let _ = thread::spawn("tierkeep-ask", move || done.send(ask()).is_ok());
             return Ok(answer.recv_timeout(BUCKET_WITHIN).ok().and_then(Result::ok));
         }
         Ok(None)

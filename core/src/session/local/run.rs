@@ -11,7 +11,7 @@ use std::{
 use super::{Leading, LocalSession};
 use crate::{
     catalog::attempt::AttemptRecord,
-    error::{Error, Result},
+    error::Result,
     persist::{
         PersistStart, Persister,
         context::{Lifecycle, PersistContext},
@@ -28,7 +28,7 @@ use crate::{
         context::RankStorage,
         start::{KnownReplicas, ParentDurability},
     },
-    util::{file_server::FileServer, notify::locked},
+    util::{file_server::FileServer, notify::locked, thread},
 };
 
 /// The running attempt.
@@ -56,13 +56,11 @@ impl Worker {
         let notifier = storage.notifier.clone();
         let over = Arc::new(AtomicBool::new(false));
         let is_over = over.clone();
-        let thread = std::thread::Builder::new().name(name.into()).spawn(move || {
+        let thread = thread::spawn(name, move || {
             runner.run(kind);
             is_over.store(true, Ordering::Release);
             notifier.notify();
-        });
-        let thread = thread
-            .map_err(|source| Error::Io { what: format!("start the thread {name}"), source })?;
+        })?;
         Ok(Self { thread, over })
     }
 }

@@ -47,7 +47,7 @@ use crate::{
     },
     session::context::RankStorage,
     tier::Tier,
-    util::parallel::try_parallel_map,
+    util::{parallel::try_parallel_map, thread},
 };
 
 /// Of the steps that the disk keeps for ever, the newest so many get rounds, and the leader catches up on the
@@ -197,8 +197,7 @@ impl Search<'_> {
         let is_away = self.is_bucket_away.load(Ordering::Relaxed);
         let bucket = self.storage.bucket.clone().filter(|_| !is_away)?;
         let (sender, answer) = mpsc::channel();
-        let thread = std::thread::Builder::new().name("tierkeep-ask".into());
-        thread.spawn(move || drop(sender.send(ask(&*bucket)))).ok()?;
+        thread::spawn("tierkeep-ask", move || drop(sender.send(ask(&*bucket)))).ok()?;
         let answer = answer.recv_timeout(BUCKET_WITHIN);
         self.is_bucket_away.fetch_or(answer.is_err(), Ordering::Relaxed);
         answer.ok()?.ok()

@@ -1,3 +1,5 @@
+use std::panic;
+
 use super::*;
 use crate::state::strided::Strided;
 

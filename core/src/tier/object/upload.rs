@@ -40,7 +40,7 @@ use crate::{
     error::{Error, Result},
     format::chunk::CHUNK_BYTES,
     tier::{Payload, payload::SILENT_S},
-    util::notify::locked,
+    util::{notify::locked, thread},
 };
 
 /// Length of a part. Amazon and Google allow parts of 5 MiB to 5 GiB, and at most 10,000 of them. Azure
@@ -470,12 +470,7 @@ impl Upload<'_> {
                 }
             }
         };
-        std::thread::scope(|scope| {
-            for _ in 1..self.in_flight().min(missing.len()) {
-                scope.spawn(work);
-            }
-            work();
-        });
+        thread::share("tierkeep-upload", self.in_flight().min(missing.len()), &work);
         for (index, tag) in locked(&sent).drain(..) {
             tags[index] = Some(tag);
         }

@@ -22,6 +22,7 @@ use crate::{
     util::{
         buffer::{AlignedBuf, padded},
         notify::locked,
+        thread,
     },
 };
 
@@ -127,12 +128,7 @@ pub(crate) fn pack(
         }
     };
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    std::thread::scope(|scope| {
-        for _ in 1..(cores / 2).clamp(1, WORKERS_MAX) {
-            scope.spawn(work);
-        }
-        work();
-    });
+    thread::share("tierkeep-pack", (cores / 2).clamp(1, WORKERS_MAX), &work);
     let spool = spool.into_inner().unwrap_or_else(PoisonError::into_inner);
     if let Some(e) = spool.trouble {
         return Err(e);

@@ -30,6 +30,7 @@ use crate::{
         files::{sync_dir, write_note},
         notify::locked,
         sys::ProcessUserGuard,
+        thread,
     },
 };
 
@@ -234,7 +235,7 @@ impl KnownRuns {
                 );
             }
         };
-        if std::thread::Builder::new().name("tierkeep-known".into()).spawn(work).is_ok() {
+        if thread::spawn("tierkeep-known", work).is_ok() {
             state.write_after = Duration::MAX;
         }
     }

@@ -10,6 +10,7 @@ use crate::{
     cluster::{Peers, RunLocation},
     error::{Error, Result},
     persist::disk_replicas::RunReplicas,
+    util::thread,
 };
 
 impl AgentServer {
@@ -71,8 +72,7 @@ impl NodeState {
                 drop(node);
                 if acts.is_ok() { checked.check() } else { checked.skip_check() }
             };
-            if let Err(e) = std::thread::Builder::new().name("tierkeep-mirror".into()).spawn(check)
-            {
+            if let Err(e) = thread::try_spawn("tierkeep-mirror", check) {
                 tracing::error!("could not start a thread to check disk replicas: {e}");
                 run.skip_check();
             }

@@ -33,7 +33,7 @@ use crate::{
     error::Result,
     ids::Id,
     tier::{Tier, disk::DiskTier},
-    util::{clock::Clock, notify::locked},
+    util::{clock::Clock, notify::locked, thread},
 };
 
 /// Pause after nodes were asked, and after some did not answer.
@@ -82,7 +82,7 @@ impl LaterAttempts {
             let pause = if silent.is_empty() { PAUSE } else { PAUSE_AFTER_FAILURE };
             asked.next = this.node.clock.monotonic() + pause;
         };
-        match std::thread::Builder::new().name("tierkeep-ask".into()).spawn(work) {
+        match thread::spawn("tierkeep-ask", work) {
             Ok(_) => asked.next = Duration::MAX,
             Err(_) => asked.nodes.clear(),
         }

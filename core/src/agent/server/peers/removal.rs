@@ -37,7 +37,7 @@ use crate::{
     restore::removal::{self, Gate, HELD_MAX, entries, held_locks},
     session::CloseMode,
     tier::{disk::DiskTier, memory::MemoryTier},
-    util::{clock::Clock, files::write_note, notify::locked},
+    util::{clock::Clock, files::write_note, notify::locked, thread},
 };
 
 /// A node that is away for longer than this, or than so many removals, keeps its part of the run.
@@ -283,7 +283,7 @@ impl Removals {
             let pause = if failed.count() > 0 { RETRY_AFTER } else { Duration::ZERO };
             *locked(&node.removals.due) = node.clock.monotonic() + pause;
         };
-        if std::thread::Builder::new().name("tierkeep-remove".into()).spawn(pass_on).is_ok() {
+        if thread::spawn("tierkeep-remove", pass_on).is_ok() {
             *due = Duration::MAX;
         }
     }

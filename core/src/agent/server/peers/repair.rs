@@ -34,7 +34,7 @@ use crate::{
     format::paths::CheckpointKey,
     ids::Rank,
     tier::read_manifest,
-    util::{clock::Clock, events::add, notify::locked},
+    util::{clock::Clock, events::add, notify::locked, thread},
 };
 
 /// A node that is away for less than this may be restarting.
@@ -109,7 +109,7 @@ impl Repairs {
                 }
             }
         };
-        if let Err(e) = std::thread::Builder::new().name("tierkeep-heal".into()).spawn(work) {
+        if let Err(e) = thread::try_spawn("tierkeep-heal", work) {
             tracing::error!("could not start a thread to repair replicas: {e}");
         }
     }
