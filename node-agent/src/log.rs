@@ -11,9 +11,7 @@ use std::{
 };
 
 use tracing::{Event, field::Field, level_filters::LevelFilter};
-use tracing_subscriber::{
-    EnvFilter, Layer, Registry, filter::Targets, layer::Context, prelude::*, reload,
-};
+use tracing_subscriber::{Layer, Registry, filter::Targets, layer::Context, prelude::*, reload};
 
 /// A warning is dropped if it equals one of so many before it. Retries and each save may repeat a cause.
 const REMEMBERED: usize = 64;
@@ -22,11 +20,17 @@ type Output = Box<dyn Layer<Registry> + Send + Sync>;
 
 /// Starts the log of a service: to stderr, filtered by `TIERKEEP_LOG`.
 pub(crate) fn for_service() {
-    let filter = EnvFilter::try_from_env("TIERKEEP_LOG");
-    let filter = filter.unwrap_or_else(|_| EnvFilter::new("info"));
+    let filter = filter_of(&std::env::var("TIERKEEP_LOG").unwrap_or_default());
     // No colours, because the log usually goes to a journal.
     let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(io::stderr);
     choose(lines.and_then(filter).boxed());
+}
+
+/// Reads a list such as `warn,tierkeep::persist=debug`. An empty or invalid one means `info`.
+fn filter_of(text: &str) -> Targets {
+    let parts: Vec<&str> = text.split(',').map(str::trim).filter(|part| !part.is_empty()).collect();
+    let given = parts.join(",").parse().ok().filter(|_| !parts.is_empty());
+    given.unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO))
 }
 
 /// Passes each warning to `report`, on the thread that logs it, which may hold any lock of the core.
@@ -67,6 +71,31 @@ impl Layer<Registry> for Warnings {
             recent.push_front(text.clone());
             recent.truncate(REMEMBERED);
             (self.report)(text);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+
+    use super::*;
+
+    #[test]
+    fn the_log_filter_is_read_as_people_type_it() {
+        for (text, of_persist, of_others) in [
+            ("", Level::INFO, Level::INFO),
+            ("tierkeep=loud", Level::INFO, Level::INFO),
+            ("DEBUG,", Level::DEBUG, Level::DEBUG),
+            ("warn, tierkeep::persist=debug", Level::DEBUG, Level::WARN),
+        ] {
+            let filter = filter_of(text);
+            let most = |target| {
+                let levels = [Level::TRACE, Level::DEBUG, Level::INFO, Level::WARN];
+                levels.into_iter().find(|level| filter.would_enable(target, level))
+            };
+            assert_eq!(most("tierkeep::persist::disk"), Some(of_persist), "{text}");
+            assert_eq!(most("h2"), Some(of_others), "{text}");
         }
     }
 }

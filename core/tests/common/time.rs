@@ -8,7 +8,7 @@
 
 use std::{os::unix::process::CommandExt as _, process::Command};
 
-use tracing_subscriber::{EnvFilter, fmt::format::Writer};
+use tracing_subscriber::{filter::Targets, fmt::format::Writer, prelude::*};
 
 /// Set in the child process that runs the test.
 const CHILD: &str = "TIERKEEP_TEST_SIMULATED";
@@ -61,11 +61,13 @@ pub fn simulated_time() -> Option<SimulatedTime> {
 
 /// If `TIERKEEP_LOG` is set, prints the log with the simulated time and node.
 pub fn log_if_asked() {
-    let Ok(filter) = EnvFilter::try_from_env("TIERKEEP_LOG") else { return };
+    let Ok(filter) = std::env::var("TIERKEEP_LOG") else { return };
+    let filter: Targets = filter.parse().expect("TIERKEEP_LOG is a filter");
     let stamp: fn(&mut Writer<'_>) -> std::fmt::Result = |line| {
         let now = tierkeep_test_os::now();
         let node = tierkeep_test_os::machine();
         write!(line, "{:10.6}     node {}", now.as_secs_f64(), node.unwrap_or(0))
     };
-    tracing_subscriber::fmt().with_env_filter(filter).with_timer(stamp).with_target(false).init();
+    let lines = tracing_subscriber::fmt::layer().with_timer(stamp).with_target(false);
+    tracing_subscriber::registry().with(lines).with(filter).init();
 }
