@@ -25,6 +25,7 @@ os.environ.setdefault("DS_ACCELERATOR", "cpu")  # DeepSpeed reads it on import.
 import costs
 import leaks
 import old_torch  # noqa: F401
+import processes
 import pytest
 import tiers
 import workers
@@ -92,6 +93,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_unconfigure() -> None:
+    processes.stop_servers()
     gc.unfreeze()  # Or triton reports its frozen objects as leaks at exit.
 
 

@@ -162,7 +162,7 @@ DEEPSPEED = """
 
 ORBAX = """
     import json, os, signal, sys
-    os.environ |= {"JAX_PLATFORMS": "cpu", "XLA_FLAGS": ""}
+    os.environ["XLA_FLAGS"] = ""
     import jax
     rank, world = int(os.environ.pop("RANK")), int(os.environ.pop("WORLD_SIZE"))
     jax.config.update("jax_cpu_collectives_implementation", "gloo")

@@ -594,7 +594,6 @@ def test_native_orbax_v1_checkpoint_loads_in_the_tierkeep_context(root: Path) ->
 JOB = """
     import os, sys
     os.environ["XLA_FLAGS"] = "--xla_force_host_platform_device_count=2"
-    os.environ["JAX_PLATFORMS"] = "cpu"
     import jax
     rank, world = int(os.environ.pop("RANK")), int(os.environ.pop("WORLD_SIZE"))
     jax.config.update("jax_cpu_collectives_implementation", "gloo")

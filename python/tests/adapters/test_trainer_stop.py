@@ -183,6 +183,7 @@ def test_job_whose_epochs_end_early_is_finished_after_the_last_one(run, tmp_path
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_stream", [False, True])
 def test_paused_job_continues_until_it_stops_early(run, tmp_path, caplog, is_stream):
     def job(keeper, *more):

@@ -224,7 +224,7 @@ def test_teammate_continues_a_crashed_run_on_the_same_nodes(cluster: Cluster) ->
         assert REFUSED in cluster.train(STRANGER, "crash", node)
 
 
-@pytest.mark.parametrize("umask", [0o077, 0o022])
+@pytest.mark.parametrize("umask", [0o077, pytest.param(0o022, marks=pytest.mark.long)])
 @pytest.mark.parametrize("node", ["a", "b", None])
 def test_urls_of_two_users_with_the_same_name_share_a_disk(
     cluster: Cluster, node: str | None, umask: int

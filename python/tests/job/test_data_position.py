@@ -304,7 +304,10 @@ SHAPES = {
     ("shape", "create"),
     [
         *((shape, StatefulDataLoader) for shape in SHAPES),
-        *((shape, DataLoader) for shape in SHAPES if shape != "delegating"),
+        *(
+            pytest.param(shape, DataLoader, marks=[pytest.mark.long] * (number > 0))
+            for number, shape in enumerate(one for one in SHAPES if one != "delegating")
+        ),
     ],
 )
 def test_wrapper_that_only_looks_thin_resumes_after_any_step(tmp_path, shape, create):

@@ -40,7 +40,7 @@ def trained(run, data, stop=None, **options):
     return steps
 
 
-@pytest.mark.parametrize("seed", [*range(20), *(long(seed) for seed in range(20, 400))])
+@pytest.mark.parametrize("seed", [*range(10), *(long(seed) for seed in range(10, 400))])
 def test_each_epoch_has_every_row_and_one_end_whatever_the_batches(run, caplog, seed):
     choose = random.Random(seed)
     rows = range(choose.randint(20, 45))

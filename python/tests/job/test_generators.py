@@ -18,7 +18,7 @@ import tierkeep
 
 TOTAL = 24
 SEEDS = [
-    pytest.param(seed, marks=pytest.mark.slow if seed < 15 else pytest.mark.long)
+    pytest.param(seed, marks=pytest.mark.slow if seed < 6 else pytest.mark.long)
     for seed in range(150)
 ]
 

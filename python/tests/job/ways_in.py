@@ -8,7 +8,6 @@ ends with `report`.
 from __future__ import annotations
 
 import functools
-import sys
 from pathlib import Path
 from typing import NamedTuple
 
@@ -231,11 +230,6 @@ class Result(NamedTuple):
     log: str
 
 
-@functools.cache
-def _orbax_server() -> processes.OwnServer:
-    return processes.OwnServer(sys.executable, "orbax.checkpoint", JAX_PLATFORMS="cpu")
-
-
 class Starts:
     """Starts the job of one way in again and again. It saves every five steps."""
 
@@ -265,8 +259,7 @@ class Starts:
 
     def _fork(self, variables: dict[str, str], link: str) -> processes.Ranks:
         script = _HEAD + SCRIPTS[self._way]
-        server = {"Orbax": _orbax_server, "Megatron": megatron_server}.get(self._way)
-        python = server().python if server else processes.python
+        python = megatron_server().python if self._way == "Megatron" else processes.python
         if self._ranks == 1 and self._way != "Megatron":  # That one always has a process group.
             return processes.Ranks([python(script, LINK=link, **variables)])
         size = str(self._ranks)

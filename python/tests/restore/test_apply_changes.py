@@ -85,9 +85,8 @@ def schedule(kind: int, draw: random.Random) -> Make:
     return kinds[kind % len(kinds)]
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(15), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(15, 60))]
-)
+@pytest.mark.sample(15)
+@pytest.mark.parametrize("seed", range(60))
 def test_rates_equal_those_of_a_fresh_run_of_the_new_script(run, seed, caplog, capsys):
     draw = random.Random(seed)
     old = schedule(seed, draw)

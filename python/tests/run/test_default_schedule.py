@@ -242,6 +242,7 @@ def accelerated(total, ending, is_stateful, run=None):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(7)
 @pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
 @pytest.mark.parametrize("is_stateful", [False, True])
 @pytest.mark.parametrize("total", [25, 30])

@@ -178,7 +178,9 @@ def test_tierkeep_run_passes_on_the_exit_code_of_a_lost_step(run):
 
 @pytest.mark.system
 @pytest.mark.parametrize("world", [1, 2])
-@pytest.mark.parametrize("case", range(6))
+@pytest.mark.parametrize(
+    "case", [0, 1, 2, *(pytest.param(case, marks=pytest.mark.long) for case in (3, 4, 5))]
+)
 def test_kept_steps_reach_a_disk_that_was_full_or_close_names_them(small_run, owner, world, case):
     draw = random.Random(f"{seeds.SEED} {case}")
     first = draw.choice(STEPS[:-1])

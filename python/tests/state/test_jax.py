@@ -201,7 +201,6 @@ def test_torch_reads_what_jax_saved_and_the_other_way_round(run: Path) -> None:
 JOB = """
     import json, os, sys
     os.environ["XLA_FLAGS"] = "--xla_force_host_platform_device_count=2"
-    os.environ["JAX_PLATFORMS"] = "cpu"
     import jax
     rank, world = int(os.environ.pop("RANK")), int(os.environ.pop("WORLD_SIZE"))
     jax.config.update("jax_cpu_collectives_implementation", "gloo")

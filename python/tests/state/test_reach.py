@@ -155,6 +155,7 @@ def without_tierkeep(plan: Plan) -> Any:
     return script.result()
 
 
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("seed", range(24))
 def test_generated_script_ends_as_without_tierkeep(run, caplog, seed):
     plan = plan_of(draw := random.Random(seed))

@@ -1,4 +1,4 @@
-"""Imports torch once, and forks a process for each script of a test. `processes` is its client.
+"""Imports a framework once, and forks a process for each script. `processes` is its client.
 
 Its standard input is a socket. Each message is a JSON request with four descriptors: the child's
 input, output and errors, and a pipe to which the server writes the child's pid and later its exit

@@ -1,12 +1,13 @@
 """Python scripts in processes of their own.
 
-Importing torch takes seconds, so a script that imports it is forked from a server that has done so
-(`fork_server`). It is a real process with the test's environment, and it imports tierkeep itself.
-Unlike a new interpreter, it finds `torch._dynamo` imported, shares its hash seed with its siblings,
-and does not destroy its objects at exit: a file that it leaves open is not flushed.
+Importing a framework takes seconds, so a script that imports one is forked from a server that has
+done so (`fork_server`). It is a real process with the test's environment, and it imports tierkeep
+itself. Unlike a new interpreter, it finds all that `SERVERS` lists imported, shares its hash seed
+with its siblings, and does not destroy its objects at exit: a file that it leaves open is not
+flushed.
 
-A script gets a new interpreter if it does not import torch, if it looks at `sys.modules`, or with
-`fresh=True`.
+A script gets a new interpreter if it imports no framework, if it looks at `sys.modules`, or with
+`fresh=True`. JAX reads its `JAX_` variables on import, so a script sets those with `jax.config`.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ if TYPE_CHECKING:  # `make test-packages` imports this module on Python 3.10.
 HERE = Path(__file__).parent
 
 #: The servers, by the module that a script imports, with what each imports. The first match counts.
-#: All others are forked from that for torch. JAX has none: its devices do not survive a fork.
+#: JAX's devices do not survive a fork, but no import creates them.
 SERVERS = {
     "transformers": ["transformers.trainer"],
     "accelerate": ["accelerate"],
@@ -44,14 +45,20 @@ SERVERS = {
     "deepspeed": ["deepspeed"],
     "torch.distributed.checkpoint": ["torch.distributed.checkpoint"],
     "torch": ["torch", "torch._dynamo", "old_torch"],  # The first optimizer imports the second.
+    "orbax": ["orbax.checkpoint"],
+    "jax": ["jax"],
 }
+#: The server that another one is forked from.
+_PARENTS = dict.fromkeys(SERVERS, "torch") | {"torch": None, "orbax": "jax", "jax": None}
 
 #: Prefixes of the variables that are read at start or on import: other values need another server.
 _READ_BY_TORCH = ("PYTHON", "LD_", "OMP_", "MKL_", "TORCH_")
 _READ_BY_TRAINERS = (*_READ_BY_TORCH, "HF_", "TRANSFORMERS_", "DS_ACCELERATOR")
+_READ_BY_JAX = ("PYTHON", "LD_", "JAX_")
+_READ_BY = {"torch": _READ_BY_TORCH, "jax": _READ_BY_JAX, "orbax": _READ_BY_JAX}
 
 _ENVIRONMENT = dict(os.environ)  # Before a test has changed it.
-_servers: dict[tuple[object, ...], tuple[socket.socket, object]] = {}
+_servers: dict[tuple[object, ...], tuple[socket.socket, Process | subprocess.Popen[bytes]]] = {}
 _servers_lock = threading.RLock()
 #: The servers outlive the test that has started them.
 SERVER_PIDS: set[int] = set()
@@ -155,7 +162,7 @@ Process: TypeAlias = "Forked | subprocess.Popen[str]"
 
 def _server(name: str, environment: Mapping[str, str]) -> socket.socket:
     """The socket of a server, which is started if this process has none yet."""
-    prefixes = _READ_BY_TORCH if name == "torch" else _READ_BY_TRAINERS
+    prefixes, parent = _READ_BY.get(name, _READ_BY_TRAINERS), _PARENTS[name]
     read = {key: value for key, value in environment.items() if key.startswith(prefixes)}
     key = (name, *sorted(read.items()))
     with _servers_lock:
@@ -166,17 +173,26 @@ def _server(name: str, environment: Mapping[str, str]) -> socket.socket:
         read_end, write_end = os.pipe()
         process: Process | subprocess.Popen[bytes]
         with theirs, open(write_end, "w") as log:
-            if name == "torch":
+            if parent is None:
                 command = [sys.executable, fork_server.__file__, *SERVERS[name]]
                 process = subprocess.Popen(command, stdin=theirs, stdout=log, stderr=log, env=own)
             else:
                 request = {"preload": SERVERS[name], "environment": own}
                 streams = (theirs.fileno(), write_end, write_end)
-                process = Forked(_server("torch", environment), request, streams)
+                process = Forked(_server(parent, environment), request, streams)
         SERVER_PIDS.add(process.pid)
         _wait_until_ready(name, read_end)
         _servers[key] = (ours, process)
         return ours
+
+
+def stop_servers() -> None:
+    """Waits for them, so that their children's CPU time counts as this process's."""
+    while _servers:
+        _, (ours, process) = _servers.popitem()  # Each was added after its parent.
+        ours.shutdown(socket.SHUT_WR)
+        process.wait()
+        ours.close()
 
 
 def _wait_until_ready(name: str, read_end: int) -> None:
@@ -240,7 +256,7 @@ def _request(
         "file": str(script.absolute()) if isinstance(script, Path) else None,
         "arguments": [str(argument) for argument in arguments],
         "cwd": str(cwd),
-        "environment": {**os.environ, **variables},
+        "environment": {"JAX_PLATFORMS": "cpu", **os.environ, **variables},
         "node": None,
     }
 

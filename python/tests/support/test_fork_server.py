@@ -76,3 +76,12 @@ def test_scripts_without_torch_or_about_imports_get_a_new_interpreter(script: st
     child = python(script)
     assert isinstance(child, subprocess.Popen)
     assert ended(child) == (0, "", "")
+
+
+@pytest.mark.slow
+def test_a_child_of_the_server_for_jax_creates_its_own_devices() -> None:
+    script = "import jax; print(jax.device_count(), jax.numpy.arange(4).sum())"
+    for count in (2, 3):
+        child = python(script, XLA_FLAGS=f"--xla_force_host_platform_device_count={count}")
+        assert isinstance(child, Forked)
+        assert ended(child)[:2] == (0, f"{count} 6\n")
