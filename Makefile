@@ -2,6 +2,7 @@
 ##
 ##   make demo         train a small GPT, kill it four times, compare every loss
 ##   make test         lints, docs, types and the tests to run before a commit
+##   make test-changed the tests of all tiers for your edits; takes SINCE=COMMIT
 ##   make develop      install your edits into .venv, to run .venv/bin/pytest
 ##   make format       format the Rust and Python code
 ##   make check        only formatting, lints and types
@@ -30,7 +31,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 TOPICS := environment stages docs long compatibility release benchmarks
 include scripts/make/settings.mk $(TOPICS:%=scripts/make/%.mk)
 
-.PHONY: help help-all demo test develop format check docs-serve test-slow test-system test-long test-gpu wheel bench clean
+.PHONY: help help-all demo test test-changed develop format check docs-serve test-slow test-system test-long test-gpu wheel bench clean
 
 help:
 	@sed -n 's/^## \{0,1\}//p' Makefile
@@ -46,6 +47,9 @@ demo: can-demo
 # No stage keeps all cores busy by itself, so several run at once.
 test: can-test $(TOOLS)
 	@RUST_TESTS_A_CORE=2 $(BIN)/python scripts/stages.py lint compile+setup+docs develop test-python+test-rust+types
+
+test-changed: can-test
+	@$(FIRST_PYTHON) scripts/changed.py $(if $(LIST),--list) "$(or $(SINCE),HEAD)"
 
 develop: $(TOOLS) extension
 	@rm -f $(WHEEL)
@@ -63,14 +67,16 @@ docs-serve: $(MKDOCS)
 	NO_MKDOCS_2_WARNING=1 $(MKDOCS) serve
 
 test-slow: can-test $(TOOLS)
-	@$(BIN)/python scripts/stages.py compile+setup develop slow-python+slow-rust
+	@$(BIN)/python scripts/stages.py compile+setup develop slow-python+slow-rust,hosted-rust
 
 # A test whose tool is missing fails here: a skip would hide that it broke.
 test-system test-long system-python long-system long-python test-slurm test-kube test-upgrade: \
 	export TIERKEEP_LAB := require
 
+# The Rust tests fill the time in which the others wait for downloads and for their nodes.
 test-system: is-root can-test $(TOOLS)
-	@$(BIN)/python scripts/stages.py compile+setup develop slow-rust+system-tools system-rust system-python
+	@RUST_TESTS_A_CORE=1 $(BIN)/python scripts/stages.py compile+setup develop \
+		system-tools,system-python+slow-rust,hosted-rust system-rust
 
 test-long: $(TOOLS)
 	@seed=$(if $(filter file,$(origin TIERKEEP_TEST_SEED)),$$(od -An -N3 -tu4 /dev/urandom | tr -d ' '),$(TIERKEEP_TEST_SEED)); \

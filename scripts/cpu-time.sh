@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # nextest runs each Rust test through this: cpu-time.sh BINARY ARGUMENTS...
-# It adds the CPU time of the test and its child processes to the file $CPU_REPORT, for stages.py.
+# It adds the CPU time of the test and its child processes to the file $CPU_REPORT, for reports.py.
 name=
 previous=
 for word in "$@"; do

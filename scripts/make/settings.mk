@@ -28,6 +28,8 @@
 #+                          default: nothing, and the version
 #+   ENGINE                 images: podman or docker; default: podman if it is there
 #+   PYTEST_ARGS            test: more arguments for pytest, as in PYTEST_ARGS="-k restore -x"
+#+   SINCE                  test-changed: the commit to compare with; default HEAD
+#+   LIST                   test-changed: if 1, it only prints which tests it would run
 #+   ONLY                   test-rust: a part of the names of the tests to run
 #+   CARGO_TEST_ARGS        test: more arguments for the Rust test runner
 

@@ -1,6 +1,7 @@
-# The stages of `make demo`, `make test`, `make test-slow` and `make test-system`.
+# The stages of `make demo`, `make test`, `make test-changed`, `make test-slow` and `make test-system`.
 
-.PHONY: extension lint build compile types test-rust test-python slow-rust slow-python system-rust system-python
+.PHONY: extension lint build compile types test-rust test-python slow-rust hosted-rust slow-python \
+	system-rust system-python selected-python
 
 $(WHEEL): $(BASE) $(WHEEL_SOURCES)
 	@echo "building tierkeep: some minutes the first time" >&2
@@ -46,10 +47,11 @@ endif
 test-python: $(SETUP) develop
 	$(call python-tests,default,--numprocesses 3 --dist loadfile)
 
-# The tests in `peers` always have agents, and some of their modules have names that end in `replicas`.
 slow-rust: $(SETUP)
-	@$(call rust-tests,rust-slow,--tests,$(SLOW_TESTS) $(call without,$(UNIT_TESTS) $(LONG_TESTS)))
-	@echo "again, with an agent" >&2
+	@$(call rust-tests,rust-slow,--tests,$(or $(SLOW_PART),$(SLOW_TESTS)) $(call without,$(UNIT_TESTS) $(LONG_TESTS)))
+
+# The tests in `peers` always have agents, and some of their modules have names that end in `replicas`.
+hosted-rust: $(SETUP)
 	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-hosted,$(CORE_TESTS),$(HOSTED_TESTS:%=%::) --skip peers::)
 
 slow-python: $(SETUP) $(RECIPES) develop
@@ -63,3 +65,8 @@ system-rust: system-tools
 # The slow tests use the cores while the others wait for their nodes.
 system-python: system-tools $(RECIPES) compile develop
 	$(call python-tests,system,--tier slow --numprocesses 4 --dist loadfile)
+
+# scripts/changed.py writes the selection. pytest's code 5 means that its files have only long tests.
+selected-python: $(SETUP) $(RECIPES) develop
+	$(BIN)/pytest python/tests --selection build/selection.json --numprocesses 3 --dist loadfile \
+		--junitxml $(REPORTS)/python-selected.xml $(PYTEST_ARGS) || [ $$? = 5 ]

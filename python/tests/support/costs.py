@@ -1,4 +1,4 @@
-"""A pytest plugin that adds each test's CPU time to the JUnit report, for `scripts/stages.py`.
+"""A pytest plugin that adds each test's CPU time to the JUnit report, for `scripts/reports.py`.
 
 The time includes the test's fixtures and all processes below this one, also those that a fork
 server has started. The first test that needs a shared fixture or a fork server pays for it. A

@@ -2,6 +2,7 @@
 
 A test is in the last of these tiers that it or its file is marked with. Files without a test of a
 chosen tier are not imported. What is named on the command line runs whatever its tier.
+`--selection FILE` chooses tiers for each file: it names a JSON object that maps paths to tiers.
 
 `@pytest.mark.sample(N)` keeps N evenly spaced cases of a parametrised test in its tier, beginning
 with the first, and moves the other cases to the long tier.
@@ -9,6 +10,8 @@ with the first, and moves the other cases to the long tier.
 
 from __future__ import annotations
 
+import functools
+import json
 import re
 from collections.abc import Collection
 from pathlib import Path
@@ -33,12 +36,21 @@ def tier_of_file(path: Path) -> str:
     return _last_tier(_MARKER.findall("".join(statements)))
 
 
-def _chosen(config: pytest.Config) -> set[str]:
+@functools.cache
+def _read_selection(file: Path) -> dict[Path, set[str]]:
+    of_files = json.loads(file.read_text())
+    return {Path(path).absolute(): set(tiers) for path, tiers in of_files.items()}
+
+
+def _chosen(config: pytest.Config, path: Path) -> set[str]:
+    if file := config.getoption("selection"):
+        return _read_selection(Path(file)).get(path, set())
     return set(config.getoption("tier") or ["default"])
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--tier", choices=TIME_LIMITS, action="append", help="a tier of tests to run")
+    parser.addoption("--selection", help="a JSON file with the tiers to run of each test file")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -50,7 +62,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     possible = {_last_tier([of_file, marker]) for marker in markers}
     if "sample" in markers:
         possible.add("long")
-    return None if possible & _chosen(config) else True
+    return None if possible & _chosen(config, collection_path) else True
 
 
 def _mark_cases_outside_samples(items: list[pytest.Item]) -> None:
@@ -77,7 +89,7 @@ def pytest_collection_modifyitems(
         # `make test-hosts` runs without pytest-timeout.
         if getattr(config.option, "timeout", 0) is None:
             item.add_marker(pytest.mark.timeout(TIME_LIMITS[tier]))  # A test's own mark is first.
-        runs = tier in _chosen(config) or session.isinitpath(item.path)
+        runs = tier in _chosen(config, item.path) or session.isinitpath(item.path)
         (chosen if runs else others).append(item)
     config.hook.pytest_deselected(items=others)
     items[:] = chosen
