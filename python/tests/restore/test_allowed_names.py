@@ -2,6 +2,7 @@
 
 import collections
 import fractions
+import http
 import io
 import json
 import pickle
@@ -18,6 +19,7 @@ import tierkeep
 from tierkeep._attached import torchtitan
 from tierkeep._base.settings._checks import names
 from tierkeep._job.loop import old_record
+from tierkeep._state import _pickles
 
 UNLISTED = fractions.Fraction(1, 3)
 REFUSAL = '"fractions:Fraction" to allow_pickle'
@@ -92,3 +94,25 @@ def test_metadata_of_a_dcp_folder_loads_through_the_list(run, tmp_path):
     with tierkeep.Checkpointer(run, init_from=old, allow_pickle=["fractions:Fraction"]) as ckpt:
         ckpt.restore(state)
     assert fingerprint(state) == fingerprint({"w": torch.ones(2)})
+
+
+class Attribute:
+    """Is pickled as Python 3.11.2 pickles the member of an enum."""
+
+    def __init__(self, owner, name):
+        self.arguments = owner, name
+
+    def __reduce__(self):
+        return getattr, self.arguments
+
+
+def test_getattr_gives_only_the_members_of_a_listed_enum():
+    def loaded(owner, name, allowed=("http:HTTPStatus", "fractions:Fraction")):
+        return _pickles.unpickle(pickle.dumps(Attribute(owner, name)), allowed)
+
+    assert loaded(http.HTTPStatus, "GONE") is http.HTTPStatus.GONE
+    with pytest.raises(tierkeep.InvalidError, match='add "http:HTTPStatus" to'):
+        loaded(http.HTTPStatus, "GONE", ())
+    for owner, name in [(http.HTTPStatus, "__class__"), (fractions.Fraction, "from_float")]:
+        with pytest.raises(tierkeep.InvalidError, match='add "builtins:getattr" to'):
+            loaded(owner, name)

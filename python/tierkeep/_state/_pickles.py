@@ -5,6 +5,7 @@ which creates tensors, arrays and built-in containers.
 from __future__ import annotations
 
 import contextlib
+import enum
 import functools
 import io
 import itertools
@@ -22,6 +23,8 @@ logger = logging.getLogger("tierkeep")
 
 #: torch's function unpickles its argument without any restriction, so `_load_storage` checks it.
 _LOAD_STORAGE = "torch.storage:_load_from_bytes"
+#: It could reach any code, but early releases of Python 3.11 pickle each member of an enum with it.
+_GETATTR = "builtins:getattr"
 
 
 def names_in(module: str, names: str) -> frozenset[str]:
@@ -80,8 +83,15 @@ def _names_used(data: bytes) -> set[str]:
     """The names that unpickling `data` looks up. It imports and calls none of them."""
     found: set[str] = set()
 
+    def attribute(owner: Any, name: Any) -> _Inert:
+        if owner is not _Inert:  # A class may be an enum.
+            found.add(_GETATTR)
+        return _Inert()
+
     class Listing(pickle.Unpickler):
         def find_class(self, module: str, name: str) -> Any:
+            if f"{module}:{name}" == _GETATTR:
+                return attribute
             found.add(f"{module}:{name}")
             return _Inert
 
@@ -186,8 +196,18 @@ class _NamedOnly(pickle.Unpickler):
             return _load_storage
         if used in self._allowed or used in _HARMLESS:
             return super().find_class(module, name)
+        if used == _GETATTR:
+            return self._enum_member
+        raise self._refusal(used)
+
+    def _enum_member(self, owner: Any, name: Any) -> Any:
+        if isinstance(owner, enum.EnumMeta) and name in owner.__members__:
+            return owner.__members__[name]
+        raise self._refusal(_GETATTR)
+
+    def _refusal(self, used: str) -> InvalidError:
         names = {used}.union(*map(_names_used, self._all)).difference(self._allowed, _HARMLESS)
-        raise InvalidError(
+        return InvalidError(
             f"a pickle in the checkpoint uses {used}: if you trust the checkpoint, {_advice(names)}"
         )
 
