@@ -62,7 +62,8 @@ struct World {
 }
 
 impl World {
-    fn apply(&mut self, action: Action) {
+    /// Returns false, with an unchanged state, if the action is not possible now.
+    fn apply(&mut self, action: Action) -> bool {
         self.history.push(action);
         match (action, self.tiers.disk_round, self.tiers.upload) {
             (Action::Save, ..) if self.tiers.newest < STEPS => {
@@ -100,11 +101,12 @@ impl World {
                 self.ledger.apply(Event::Failed(Level::Object, step));
             }
             (Action::CatchUp, ..) => self.catch_up(),
-            _ => {}
+            _ => return false,
         }
         let mut needed = self.ledger.plan().owed();
         needed.extend(self.ledger.disk.sealed.into_iter().chain(self.tiers.disk_round));
         self.tiers.disk.retain(|step| needed.contains(step));
+        true
     }
 
     fn in_slots(&self) -> Vec<u64> {
@@ -222,7 +224,10 @@ impl World {
 
 #[test]
 fn no_last_copy_goes_and_every_slot_becomes_free_in_all_small_ledgers() {
-    for (keep_every, has_room) in [(1, true), (2, true), (2, false), (STEPS + 1, true)] {
+    // `make test-long` raises the number. Keeping every second step gives steps of both kinds.
+    let count = crate::util::env::number("TIERKEEP_MODEL_CASES").unwrap().unwrap_or(2);
+    let settings = [(2, true), (2, false), (1, true), (STEPS + 1, true)];
+    for (keep_every, has_room) in settings.into_iter().take(count) {
         let mut ledger = ledger(config(1, keep_every));
         ledger.apply(Event::Room(has_room));
         let start = World { ledger, tiers: Tiers::default(), keep_every, history: Vec::new() };
@@ -234,7 +239,9 @@ fn no_last_copy_goes_and_every_slot_becomes_free_in_all_small_ledgers() {
             let mut has_work = false;
             for action in WORK.into_iter().chain(OTHERS) {
                 let mut next = world.clone();
-                next.apply(action);
+                if !next.apply(action) {
+                    continue;
+                }
                 let after = next.fingerprint();
                 has_work |= after != before && WORK.contains(&action);
                 if seen.insert(after) {
