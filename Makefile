@@ -48,8 +48,8 @@ demo: can-demo
 test: can-test $(TOOLS)
 	@RUST_TESTS_A_CORE=2 $(BIN)/python scripts/stages.py lint compile+setup+docs develop test-python+test-rust+types
 
-test-changed: can-test
-	@$(FIRST_PYTHON) scripts/changed.py $(if $(LIST),--list) "$(or $(SINCE),HEAD)"
+test-changed: $(if $(LIST),,can-test)
+	@$(FIRST_PYTHON) scripts/changed.py $(if $(LIST),--list) -- "$(or $(SINCE),HEAD)"
 
 develop: $(TOOLS) extension
 	@rm -f $(WHEEL)

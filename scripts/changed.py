@@ -1,7 +1,7 @@
 """`make test-changed`: runs the tests for the files that differ from a commit.
 
-It prints what it has chosen and what it leaves out, before and after the tests. selection.toml
-decides which tests belong to which files.
+It first prints what it has chosen and what it leaves out. selection.toml decides which tests belong
+to which files.
 """
 
 import argparse
@@ -21,6 +21,7 @@ TIERS_OF_FILES = Path("build/selection.json")
 RUST_STAGES = ("test-rust", "slow-rust", "hosted-rust", "system-rust")
 CI_STAGES = (*RUST_STAGES, "types", "docs")
 ROOT_STAGES = {"system-rust", "test-slurm"}
+SHOWN_FILES = 8
 
 
 def git(*arguments: str) -> list[str]:
@@ -38,7 +39,8 @@ def changed_files(base: str) -> list[str]:
             "hint: run `make test` and `make test-slow`, which need neither"
         )
     try:
-        return sorted({*new, *git("diff", "-z", "--name-only", "--no-renames", base, "--")})
+        commit = ["--end-of-options", f"{base}^{{commit}}", "--"]
+        return sorted({*new, *git("diff", "-z", "--name-only", "--no-renames", *commit)})
     except subprocess.CalledProcessError:
         sys.exit(f"error: git knows no commit {base}\nhint: name one, as in SINCE=main")
 
@@ -62,6 +64,11 @@ def groups(chosen: Selection, *, has_system: bool) -> list[str]:
     build = "compile" if rust or has_system else "extension"
     setup = "system-tools" if has_system else "setup"
     return ["lint", f"{build}+{setup}", "develop", "+".join(map(",".join, filter(None, tests)))]
+
+
+def _some(paths: list[str]) -> str:
+    more = f" and {len(paths) - SHOWN_FILES} more" if len(paths) > SHOWN_FILES else ""
+    return ", ".join(paths[:SHOWN_FILES]) + more
 
 
 def _by_folder(paths: set[str], tests: set[str]) -> str:
@@ -106,11 +113,12 @@ def main(base: str, *, only_prints: bool) -> int:
     suite, is_root = selection.read_suite(Path()), os.geteuid() == 0
     tests = set(filter(selection.is_test, suite))
     chosen = selection.select(changed, selection.read_areas(), suite)
-    print(f"Files that differ from {base}: {len(changed)}")
+    print(f"Files that differ from {base}: {_some(changed)}")
     if chosen.unknown:
-        print(f"Any test may depend on {', '.join(chosen.unknown)}, so all are chosen.")
+        print(f"Any test may depend on {_some(chosen.unknown)}, so all are chosen.")
+        print("New files count too, unless .gitignore or .git/info/exclude lists them.")
         chosen = Selection(chosen.stages | set(CI_STAGES), python=tests)
-    print(text := summary(chosen, tests, is_root=is_root), flush=True)
+    print(summary(chosen, tests, is_root=is_root), flush=True)
     if only_prints:
         return 0
 
@@ -125,7 +133,10 @@ def main(base: str, *, only_prints: bool) -> int:
     )
     variables = [] if "slow-rust" in chosen.stages else [f"SLOW_PART={' '.join(chosen.rust)}"]
     code = stages.main(groups(chosen, has_system=has_system), variables)
-    print(f"\n{text}")
+    left = f"{len(tests - chosen.python)} of {len(tests)} Python test files did not run in full"
+    print(
+        f"\n{'FAILED' if code else 'Passed'}. {left}, and the first lines list what was left out."
+    )
     return code
 
 

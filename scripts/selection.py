@@ -3,11 +3,14 @@
 import fnmatch
 import re
 import tomllib
-from collections.abc import Collection, Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
 TESTS = "python/tests/"
+#: An import, the name of a script, the argument of `python -m`, or a folder of the labs.
+_REFERENCE = re.compile(r'(?:import|from) (\w+)|\b(\w+)\.py\b|"-m", "(\w+)|LABS / "(\w+)')
 
 
 @dataclass(frozen=True)
@@ -54,44 +57,51 @@ def matching(paths: Collection[str], patterns: list[str]) -> set[str]:
     return {path for pattern in patterns for path in fnmatch.filter(paths, pattern)}
 
 
-def _reference(path: str) -> re.Pattern[str]:
-    """How a file imports or starts this file of the tests. A lab's package counts as one file."""
-    folder, *rest = PurePosixPath(path).parts
-    name = re.escape(PurePosixPath(rest[0] if rest else folder).stem)
-    if folder == "labs" and len(rest) > 1:
-        return re.compile(rf"""(import|from) {name}\b|["'/]{name}["'/.]""")
-    return re.compile(rf"""(import|from) {name}\b|\b{name}\.py\b|"-m", "{name}\"""")
+def _module(path: str) -> str:
+    """The name by which others use this file of the tests. A lab's package counts as one file."""
+    parts = PurePosixPath(path).parts
+    return PurePosixPath(parts[min(1, len(parts) - 1)]).stem
 
 
-def _users(paths: set[str], suite: Mapping[str, str]) -> set[str]:
-    """These files of the tests, and all that use them, directly or through others."""
-    found, unread = set(paths), list(paths)
+def _direct_users(suite: Mapping[str, str]) -> dict[str, set[str]]:
+    """The files that import or start each module."""
+    users = defaultdict(set)
+    for path, text in suite.items():
+        for names in _REFERENCE.findall(text):
+            users["".join(names)].add(path)
+    return users
+
+
+def _with_users(path: str, direct: Mapping[str, set[str]]) -> set[str]:
+    """This file of the tests, and all that use it, directly or through others."""
+    found, unread = {path}, [path]
     while unread:
-        reference = _reference(unread.pop())
-        new = [path for path, text in suite.items() if path not in found and reference.search(text)]
-        found.update(new)
+        new = direct.get(_module(unread.pop()), set()) - found
+        found |= new
         unread += new
     return found
 
 
-def select(changed: Iterable[str], areas: list[Area], suite: Mapping[str, str]) -> Selection:
+def select(changed: Collection[str], areas: list[Area], suite: Mapping[str, str]) -> Selection:
     chosen, tests = Selection(), set(filter(is_test, suite))
-    for path in changed:
-        own = [area for area in areas if matching([path], area.files)]
-        for area in own:
-            chosen.stages.update(area.stages)
-            chosen.rust.update(area.rust)
-            chosen.quick |= matching(tests, area.quick)
-            chosen.python |= matching(tests, area.python)
-            if area.naming is not None:
-                name = re.compile(area.naming.replace("NAME", re.escape(PurePosixPath(path).name)))
-                chosen.python |= {test for test in tests if name.search(suite[test])}
-        if path.startswith(TESTS) and not own:
-            users = _users({path.removeprefix(TESTS)}, suite)
-            chosen.python |= users & tests
-            if "conftest.py" in users or not (users & tests or is_test(path)):
-                chosen.unknown.append(path)
-        elif not own:
+    without_area = set(changed)
+    for area in areas:
+        if not (own := matching(changed, area.files)):
+            continue
+        without_area -= own
+        chosen.stages.update(area.stages)
+        chosen.rust.update(area.rust)
+        chosen.quick |= matching(tests, area.quick)
+        chosen.python |= matching(tests, area.python)
+        if area.naming is not None:
+            names = "|".join({re.escape(PurePosixPath(path).name) for path in own})
+            pattern = re.compile(area.naming.replace("NAME", names))
+            chosen.python |= {test for test in tests if pattern.search(suite[test])}
+    direct = _direct_users(suite) if without_area else {}
+    for path in sorted(without_area):
+        users = _with_users(path.removeprefix(TESTS), direct) if path.startswith(TESTS) else set()
+        chosen.python |= users & tests
+        if "conftest.py" in users or not any(map(is_test, users)):
             chosen.unknown.append(path)
     chosen.quick -= chosen.python
     return chosen

@@ -95,7 +95,7 @@ def script(folder, name, *arguments, **variables):
 @pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
 def test_the_command_reports_what_it_has_compared_or_why_it_cannot(tmp_path):
     def changed(base="HEAD", **variables):
-        return script(tmp_path, "changed.py", "--list", base, **variables)
+        return script(tmp_path, "changed.py", "--list", "--", base, **variables)
 
     for code, text in (changed(), changed(PATH="")):
         assert code == 1 and "needs git" in text and "run `make test`" in text
@@ -107,7 +107,9 @@ def test_the_command_reports_what_it_has_compared_or_why_it_cannot(tmp_path):
         f"git init -q && git add . && {git} commit -qm a", shell=True, cwd=tmp_path, check=True
     )
     assert changed()[0] == 0 and "No file differs" in changed()[1]
-    assert changed("v9")[0] == 1 and "no commit v9" in changed("v9")[1]
+    for base in ("v9", "HEAD:python", "--cached"):
+        code, text = changed(base)
+        assert code == 1 and f"no commit {base}" in text
     (tests / "test_one.py").write_text("edited")
     (tests / "test_né.py").touch()
     _, text = changed()
