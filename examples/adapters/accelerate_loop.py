@@ -36,6 +36,8 @@ def main() -> None:
             optimizer.step()
             scheduler.step()
             keeper.step(step)  # +
+            if step == STEPS:  # +
+                keeper.save(step)  # +
             kill_if_due(step, args.kill_at)
     print(f"loss {loss.item():.4f}")
     report(net.parameters())

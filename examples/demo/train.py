@@ -116,6 +116,7 @@ def main() -> None:
             ckpt.step(step + 1, state)
             if due:
                 journal.note("save", step=step + 1, stall_ms=1e3 * (time.perf_counter() - began))
+        ckpt.save(options.steps, state)
 
     journal.note("end", fingerprint=trainer.fingerprint())
     dist.destroy_process_group()

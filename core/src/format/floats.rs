@@ -59,6 +59,11 @@ impl Floats {
         found.map(|((_, spec), _)| spec.name.clone())
     }
 
+    /// Whether gradients were saved beside the state.
+    pub(crate) fn has_gradients(&self) -> bool {
+        self.layout.has_gradients()
+    }
+
     /// True if both states have the same values in the tensors that were checked in both, and there is
     /// such a tensor.
     pub(crate) fn is_same(&self, other: &Self) -> bool {

@@ -23,6 +23,7 @@ use crate::{
         Memory, Tensor, TensorSpec,
         copy::floats::{Float, float_of},
         packed,
+        path::is_gradient,
         replicated::{Rule, Share, share, unused},
     },
 };
@@ -127,7 +128,8 @@ impl Layout {
         let unused = unused(rules, &specs, rank);
         let has_boxes = specs.iter().any(|spec| spec.part_of.is_some());
         let filled = placed.iter().filter(|(.., bytes)| *bytes > 0);
-        let floats = filled.map(|(index, ..)| float_of(specs[*index].dtype));
+        let floats = filled.map(|(index, ..)| &specs[*index]);
+        let floats = floats.map(|spec| float_of(spec.dtype).filter(|_| !is_gradient(&spec.name)));
         let floats = Arc::new(std::iter::once(None).chain(floats).collect());
         Ok(Self {
             header,
@@ -142,6 +144,10 @@ impl Layout {
             floats,
             specs,
         })
+    }
+
+    pub(super) fn has_gradients(&self) -> bool {
+        self.specs.iter().any(|spec| is_gradient(&spec.name))
     }
 
     /// The tensors whose floats are checked, each with the type of its floats.

@@ -19,6 +19,16 @@
 //! - Two paths never have the same name.
 //! - A path has one name only: [`join`] makes the same name from what [`split`] returns.
 
+/// The field that has the gradients, in the record beside a state. They are no part of the state: nothing
+/// exports them, and infinity is normal in them while a loss scale adapts.
+pub(crate) const GRADIENTS: &str = "tierkeep_gradients";
+
+/// Whether this is the name of a gradient that was saved beside a state.
+#[must_use]
+pub fn is_gradient(name: &str) -> bool {
+    name.split('/').any(|component| component == GRADIENTS)
+}
+
 /// One component of a path in the state's tree.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Key {

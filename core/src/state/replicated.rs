@@ -16,7 +16,7 @@ use std::{
 };
 
 use super::{TensorSpec, packed};
-use crate::{error::Result, util::glob::covers};
+use crate::{error::Result, state::path::is_gradient, util::glob::covers};
 
 /// The user's declaration that the tensors with a matching path are the same on all these ranks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,7 +44,10 @@ type Tensors<'a> = Vec<(Reverse<u64>, &'a str, usize)>;
 impl Rule {
     /// Packed values are plain values, so every rank stores its own.
     fn covers(&self, spec: &TensorSpec) -> bool {
-        *spec.name != *packed::TENSOR && covers(&self.pattern, &spec.name)
+        // Gradients may differ between ranks whose states are identical.
+        *spec.name != *packed::TENSOR
+            && !is_gradient(&spec.name)
+            && covers(&self.pattern, &spec.name)
     }
 
     /// True if `rank` is in the group of this rule, and the group has several ranks.

@@ -32,7 +32,10 @@ mod tests;
 use std::{convert::Infallible, sync::Arc};
 
 pub(crate) use self::encode::{EncodeError, EncodeProblem};
-use super::{dtype::Dtype, path::Key};
+use super::{
+    dtype::Dtype,
+    path::{GRADIENTS, Key},
+};
 
 /// The maximum depth of a value in levels. A leaf is one level.
 ///
@@ -308,7 +311,7 @@ impl Value {
         Ok(encode::key(self))
     }
 
-    /// All tensors with their paths, in the order of the tree.
+    /// All tensors of the state with their paths, in the order of the tree. Gradients are left out.
     ///
     /// # Errors
     /// As [`check`](Self::check).
@@ -325,7 +328,7 @@ impl Value {
         }
         let Ok(()) = self.each_child::<Infallible>(&mut |place, child| {
             // Most children are plain leaves. Skip them before their key is made.
-            if matches!(place, Place::Hashed) || child.is_plain() {
+            if matches!(place, Place::Hashed | Place::Field(GRADIENTS)) || child.is_plain() {
                 return Ok(());
             }
             let depth = path.len();

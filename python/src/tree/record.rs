@@ -1,7 +1,8 @@
 //! Stores the arrays in a tree's record as plain values.
 //!
 //! The record has the state of a loop's data. As tensors, its arrays would be exported, compared between
-//! ranks and searched for NaN, and each new size would allocate the slots again.
+//! ranks and searched for NaN, and each new size would allocate the slots again. Its gradients are tensors
+//! nevertheless, because they are large and may be sharded.
 
 use pyo3::{intern, prelude::*, types::PyBytes};
 use tierkeep::state::value::Value;

@@ -117,7 +117,10 @@ impl<'a, 'py> Walk<'a, 'py> {
     pub(super) fn value(&mut self, object: &Bound<'py, PyAny>) -> PyResult<Value> {
         self.check_count(1)?;
         self.usage.values += 1;
-        if self.in_record && (self.is_tensor(object)? || self.is_jax(object)?) {
+        if self.in_record
+            && !path::is_gradient(&self.path)
+            && (self.is_tensor(object)? || self.is_jax(object)?)
+        {
             return self.array_in_record(object);
         }
         if self.is_exact_tensor(object) {

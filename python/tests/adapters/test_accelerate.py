@@ -533,15 +533,21 @@ def test_a_save_without_a_prepared_model_warns(run, caplog):
     assert "the checkpoint has no model" in caplog.text
 
 
-def test_step_within_an_accumulation_waits_for_the_update(run: Path) -> None:
-    own, net, saved = accelerator(), nn.Linear(6, 1), []
-    net, optimizer = own.prepare(net, torch.optim.AdamW(net.parameters()))
-    with Keeper(own, run, every=3) as keeper:
-        keeper.restore()
-        for step in range(1, 11):
-            with own.accumulate(net):
-                own.backward(net(torch.ones(6)).sum())
-                optimizer.step()
-                optimizer.zero_grad()
-            saved += [step] * (keeper.step(step) is not None)
-    assert saved == [4, 6, 10]
+def test_step_within_an_accumulation_resumes_exactly(run: Path) -> None:
+    def train(path: Path, last: int) -> list[Any]:
+        torch.manual_seed(0)
+        own, net = accelerator(), nn.Linear(6, 1)
+        net, optimizer = own.prepare(net, torch.optim.AdamW(net.parameters()))
+        with Keeper(own, path, every=3) as keeper:
+            found = keeper.restore()
+            assert (found.step if found else 0) == 3 * (last == 8 and path == run)
+            for step in range(found.step + 1 if found else 1, last + 1):
+                with own.accumulate(net):
+                    own.backward(net(torch.arange(6.0).mul(step).sin()).square().sum())
+                    optimizer.step()
+                    optimizer.zero_grad()
+                keeper.step(step)
+        return net.weight.tolist()
+
+    train(run, 3)
+    assert train(run, 8) == train(run.with_name("plain"), 8)

@@ -122,7 +122,7 @@ def test_messages_name_no_function_to_call(run: Path, caplog) -> None:
         parts_of(ckpt).session.advisor.way_in = WayIn.ATTACHED
         ckpt.save(1, state(1.0)).wait("disk")
         ckpt.save(2, state(float("nan")))
-        ckpt.step(3, state(1.0))
+        parts_of(ckpt).schedule.note_step(3)
     with tierkeep.Checkpointer(run) as ckpt:
         parts_of(ckpt).session.advisor.way_in = WayIn.ATTACHED
         with pytest.raises(tierkeep.MismatchError) as raised:

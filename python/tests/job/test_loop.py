@@ -2,7 +2,6 @@
 
 import functools
 import logging
-import os
 import signal
 import sys
 import threading
@@ -274,24 +273,6 @@ def test_two_ranks_stop_long_before_the_next_save(run):
     """
     assert [processes.ended(one)[0] for one in processes.start(2, script, run)] == [143, 143]
     assert 12 <= tierkeep.latest_step(run) < 500
-
-
-def test_stop_waits_for_gradients_that_the_script_accumulates(run):
-    model = torch.nn.Linear(1, 1)
-    optimizer = torch.optim.SGD(model.parameters(), 0.1)
-
-    def train(ckpt):
-        for step in ckpt.loop({"model": model, "optim": optimizer}, 20):
-            model(torch.ones(1)).backward()
-            if step == 6:
-                os.kill(os.getpid(), signal.SIGTERM)
-            if step % 4 == 0:
-                optimizer.step()
-                optimizer.zero_grad()
-
-    with pytest.raises(SystemExit, match="143"):
-        train(tierkeep.Checkpointer(run, every=4))
-    assert tierkeep.latest_step(run) == 8
 
 
 class Frozen(NamedTuple):

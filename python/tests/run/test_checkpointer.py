@@ -556,14 +556,6 @@ def test_step_that_jumps_past_a_save_interval_is_saved(run: Path) -> None:
     assert saved == [12, 20, 32]
 
 
-def test_job_that_saved_nothing_warns_on_close(run: Path, caplog: pytest.LogCaptureFixture) -> None:
-    with tierkeep.Checkpointer(run, every=50) as ckpt:
-        ckpt.restore(STATE)
-        for epoch in range(10):
-            ckpt.step(epoch + 1, STATE)
-    assert "step() was called 10 times and saved nothing: every=50" in caplog.text
-
-
 def test_missing_metric_is_omitted_and_an_invalid_one_is_named(run: Path) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(STATE)

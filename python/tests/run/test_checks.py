@@ -42,7 +42,6 @@ def test_failing_check_fails_neither_the_run_nor_the_other_checks(run, calls, ca
     assert state["w"][0] == 2
     assert set(calls) == METHODS
     assert "steps must increase" in caplog.text
-    assert "training reached step 3" in caplog.text
 
 
 def test_only_the_first_step_without_a_save_runs_checks(run, calls):

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import copy
 import gc
 import logging
 import random
 
-import jax.numpy as jnp
 import numpy as np
 import pytest
 import torch
@@ -16,7 +14,6 @@ from same import same
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import tierkeep
-from tierkeep._run import _last_step
 from tierkeep._run._policy import chosen_every
 
 pytestmark = pytest.mark.usefixtures("default_schedule")
@@ -54,68 +51,42 @@ def swap_in_an_average(state):
         parameter.data.mul_(0.5)
 
 
-def swap_out_and_back(state):
-    own = copy.deepcopy(state["model"].state_dict())
-    swap_in_an_average(state)
-    state["model"].load_state_dict(own)
-
-
-def edit_one_value(tensors):
-    values = random.choice([one for one in tensors if one.numel() > 32]).data.view(-1)
-    values[random.randrange(32, len(values))] += 1
-
-
-def moments(state):
-    return [one for row in state["optim"].state.values() for one in row.values()]
-
-
-def replace_a_weight(state):
-    state["model"][0].bias = torch.nn.Parameter(torch.zeros(40))
-
-
 def evaluate(state):
     with torch.no_grad():
         state["model"].eval()(torch.ones(2, 3))
 
 
-#: What a script does between its last step and `close`, and whether the step can still be resumed.
+#: What a script does between its last step and `close`.
 ENDINGS = {
-    "nothing": (lambda state: None, True),
-    "an evaluation": (evaluate, True),
-    "averaged weights": (swap_in_an_average, False),
-    "swapped out and back": (swap_out_and_back, True),
-    "one weight": (lambda state: edit_one_value(state["model"].parameters()), False),
-    "one statistic": (lambda state: edit_one_value(state["model"].buffers()), False),
-    "one moment": (lambda state: edit_one_value(moments(state)), False),
-    "a new parameter": (replace_a_weight, False),
-    "other weights": (lambda state: state["model"].load_state_dict(FIRST), False),
-    "a cast": (lambda state: state["model"].bfloat16(), False),
-    "freed moments": (lambda state: state["optim"].state.clear(), False),
-    "half a step": (lambda state: backward(state, 0), False),
-    "an update": (lambda state: train(state, 0), False),
+    "nothing": lambda state: None,
+    "an evaluation": evaluate,
+    "averaged weights": swap_in_an_average,
+    "freed moments": lambda state: state["optim"].state.clear(),
+    "half a step": lambda state: backward(state, 0),
+    "an update": lambda state: train(state, 0),
 }
-FIRST = copy.deepcopy(new_state()["model"].state_dict())
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
-@pytest.mark.parametrize("closes", [True, False])
-def test_longer_run_equals_a_plain_script_whatever_followed_the_loop(run, caplog, ending, closes):
-    end, is_resumable = ENDINGS[ending]
-    ckpt, state = tierkeep.Checkpointer(run), new_state()
+@pytest.mark.parametrize(("closes", "every"), [(True, None), (False, None), (True, 3)])
+def test_longer_run_equals_a_plain_script_whatever_followed_the_loop(
+    run, caplog, ending, closes, every
+):
+    ckpt, state = tierkeep.Checkpointer(run, every=every), new_state()
     last = train_until_unsaved(ckpt, state)
-    end(state)
+    ENDINGS[ending](state)
     if closes:
         ckpt.close()
     del ckpt
     gc.collect()
-    warnings = [one.message for one in caplog.records if one.levelno >= logging.WARNING]
-    assert len(warnings) == (not is_resumable), warnings
+    assert not [one.message for one in caplog.records if one.levelno >= logging.WARNING]
     assert tierkeep.latest_step(run) == last
+    assert same(tierkeep.load(run)["model"], state["model"].state_dict())
 
     state, plain = new_state(), new_state()
     with tierkeep.Checkpointer(run) as ckpt:
         resumed = ckpt.restore(state).step
-    assert (resumed == last) is is_resumable
+    assert resumed < last
     for step in range(1, last + 3):
         train(plain, step)
         if step > resumed:
@@ -123,30 +94,46 @@ def test_longer_run_equals_a_plain_script_whatever_followed_the_loop(run, caplog
     assert same(state["model"].state_dict(), plain["model"].state_dict())
 
 
-@pytest.mark.parametrize("library", ["numpy", "jax"])
-@pytest.mark.parametrize("changes", [False, True])
-def test_last_step_is_not_resumed_after_a_change_to_any_array(run, library, changes):
-    make = np.array if library == "numpy" else jnp.array
-    state = {"arrays": [make(np.zeros((9, 9)).T) for _ in range(40)]}
-    with tierkeep.Checkpointer(run) as ckpt:
+@pytest.mark.parametrize("closes", [True, False])
+def test_job_fails_if_its_last_step_cannot_be_stored(run, closes):
+    script = """
+        import datetime, sys, tierkeep
+        ckpt, state = tierkeep.Checkpointer(sys.argv[1], every=2, disk_every=100), {"at": None}
+        for step in (1, 2, 3):
+            ckpt.step(step, state)
+        state["at"] = datetime.datetime.now()
+        sys.argv[2] == "True" and ckpt.close()
+    """
+    code, _, log = ended(*start(1, script, run, closes))
+    assert code == 1
+    assert "the last step, 3, could not be stored at the close" in log
+    assert [(info.step, "disk" in info.tiers) for info in tierkeep.steps(run)] == [(2, True)]
+
+
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_close_during_an_exception_keeps_the_saves_and_adds_none(run, is_earlier):
+    """`is_earlier`: the whole job runs in the `except` block of a first try."""
+
+    def opened():
+        ckpt = tierkeep.Checkpointer(run, every=2, disk_every=100)
+        for step in (1, 2, 3):
+            ckpt.step(step, {"step": step})
+        return ckpt
+
+    ckpt = None if is_earlier else opened()
+    try:
+        raise MemoryError
+    except MemoryError:
+        (ckpt or opened()).close()
+    on_disk = [info.step for info in tierkeep.steps(run) if "disk" in info.tiers]
+    assert on_disk == [2, 3][: 1 + is_earlier]
+
+
+def test_close_does_not_store_a_step_that_a_restore_has_left(run):
+    with tierkeep.Checkpointer(run, every=3) as ckpt:
+        train_until_unsaved(ckpt, state := new_state())
         ckpt.restore(state)
-        last = next(step for step in range(1, 100_000) if not ckpt.step(step, state) and step > 3)
-        if changes:
-            state["arrays"][random.randrange(40)] += np.arange(81).reshape(9, 9) == 70
-    with tierkeep.Checkpointer(run) as ckpt:
-        assert (ckpt.restore(state).step < last) is changes
-    assert not np.any(state["arrays"])
-
-
-def test_last_step_without_time_for_its_check_is_saved_but_not_resumed(run, caplog, monkeypatch):
-    monkeypatch.setattr(_last_step, "_CHECK_SECONDS", -1e9)
-    with tierkeep.Checkpointer(run) as ckpt:
-        last = train_until_unsaved(ckpt, state := new_state())
-        while ckpt.step(last := last + 1, state):
-            pass
-    assert "checks of the state were too slow" in caplog.text
-    assert tierkeep.latest_step(run) == last
-    assert tierkeep.Checkpointer(run).restore(new_state()).step < last
+    assert tierkeep.latest_step(run) == 3
 
 
 def epochs_then_evaluation(epochs, seed, ckpt=None):
@@ -183,30 +170,6 @@ def test_script_that_runs_again_and_then_longer_equals_the_plain_script(run, see
         assert same(ours, epochs_then_evaluation(epochs, seed))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("changes", [False, True])
-def test_keeper_resumes_from_a_last_step_only_with_its_own_registered_objects(run, changes):
-    from accelerate import Accelerator
-
-    from tierkeep.accelerate import Keeper
-
-    def prepared():
-        accelerator, state = Accelerator(cpu=True), new_state()
-        state["model"], state["optim"] = accelerator.prepare(*state.values())
-        accelerator.register_for_checkpointing(scaler := torch.amp.GradScaler("cpu"))
-        return Keeper(accelerator, run), state, scaler
-
-    keeper, state, scaler = prepared()
-    with keeper:
-        keeper.restore()
-        last = next(
-            n for n in range(1, 99_999) if not (train(state, n) or keeper.step(n)) and n > 3
-        )
-        scaler.set_growth_interval(2000 + changes)
-    with prepared()[0] as keeper:
-        assert (keeper.restore().step < last) is changes
-
-
 def accelerated(total, ending, is_stateful, run=None):
     """Trains up to step `total`. Returns the rows of each step that it trained, and the weights."""
     from accelerate import Accelerator, DataLoaderConfiguration
@@ -220,7 +183,7 @@ def accelerated(total, ending, is_stateful, run=None):
     loaders = [torch.utils.data.DataLoader(range(20), 2, shuffle=True) for _ in range(2)]
     *parts, loader, held_out = accelerator.prepare(*state.values(), *loaders)
     state, rows = dict(zip(state, parts, strict=True)), {}
-    keeper = run and Keeper(accelerator, run)
+    keeper = run and Keeper(accelerator, run, every=15)
     found = keeper and keeper.restore()
     step = found.step if found else 0
     while step < total:
@@ -253,37 +216,9 @@ def test_keeper_that_trains_longer_equals_the_plain_script(run, ending, total, i
     accelerated(total, ending, is_stateful, run)
     rows, weights = accelerated(45, ending, is_stateful, run)
     plain_rows, plain_weights = accelerated(45, ending, is_stateful)
-    assert rows == {step: plain_rows[step] for step in range(total + 1, 46)}
+    assert rows == {step: plain_rows[step] for step in range(min(rows), 46)}
+    assert 1 < min(rows) <= total + 1
     assert same(weights, plain_weights)
-
-
-def test_last_step_has_its_own_random_numbers_after_an_evaluation(run):
-    def draw():
-        return random.random(), np.random.rand(), torch.rand(()).item()
-
-    with tierkeep.Checkpointer(run) as ckpt:
-        train_until_unsaved(ckpt, {**new_state(), "rng": tierkeep.Rng()})
-        first = draw()
-    second = draw()
-    with tierkeep.Checkpointer(run) as ckpt:
-        ckpt.restore({**new_state(), "rng": tierkeep.Rng()})
-    assert (draw(), draw()) == (first, second)
-
-
-@pytest.mark.parametrize("call", ["pin", "wait_all", "restore", "another restore"])
-def test_call_that_needs_the_newest_step_finds_it(run, call):
-    with tierkeep.Checkpointer(run) as ckpt:
-        last = train_until_unsaved(ckpt, new_state())
-        if call == "pin":
-            ckpt.pin(last)
-        elif call == "wait_all":
-            ckpt.wait_all()
-        elif call == "restore":
-            assert ckpt.restore(new_state(), read_only=True).step == last
-        else:
-            with tierkeep.Checkpointer(run) as other:
-                assert other.restore(new_state()).step == last
-        assert tierkeep.latest_step(run) == last
 
 
 def test_step_with_a_tag_is_saved(run):
@@ -328,62 +263,9 @@ dist.destroy_process_group()
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["plain", "best", "rank 0 saves"])
-def test_two_ranks_that_never_close_store_their_last_and_best_steps(run, case):
+def test_two_ranks_that_never_close_store_their_last_and_best_steps(run, monkeypatch, case):
+    monkeypatch.setenv("TIERKEEP_QUIET", "1")
     assert [ended(rank) for rank in start(2, RANK, run, case)] == [(0, "", "")] * 2
     steps = [info.step for info in tierkeep.Checkpointer(run).steps()]
     assert steps[-1] == 41
     assert 23 in steps or case != "best"
-
-
-ENDING_RANK = """
-import sys, torch, torch.distributed as dist, tierkeep
-from torchdata.stateful_dataloader import StatefulDataLoader
-from tierkeep._run import _last_step
-from tierkeep.torch import training_state
-dist.init_process_group("gloo")
-run, case, is_odd = sys.argv[1], sys.argv[2], dist.get_rank() == int(sys.argv[3])
-
-class Gathering(list):
-    def state_dict(self):
-        dist.all_reduce(total := torch.ones(()))
-        return {"total": int(total)}
-
-    def load_state_dict(self, state):
-        pass
-
-model = torch.nn.Linear(3, 3)
-optim = torch.optim.SGD(model.parameters(), lr=0.1)
-loader = StatefulDataLoader((Gathering if case == "dataset" else list)(range(99)))
-state = {**training_state(model, optim), "loader": loader, "generator": torch.Generator()}
-state["scheduler"] = torch.optim.lr_scheduler.StepLR(optim, 9)
-if case == "object":
-    state["gathering"] = Gathering([model])
-if case in ("object", "dataset") and is_odd:
-    _last_step._CHECK_SECONDS = -1e9
-with tierkeep.Checkpointer(run) as ckpt:
-    ckpt.restore(state)
-    for step, _ in enumerate(loader, 1):
-        model(torch.ones(3)).sum().backward()
-        optim.step()
-        optim.zero_grad()
-        state["scheduler"].step()
-        if ckpt.step(step, state) is None and step > 20:
-            break
-    if case == "change" and is_odd:
-        model.bias.data += 1
-dist.barrier()
-with tierkeep.Checkpointer(run) as ckpt:
-    print(ckpt.restore(state).step == step, tierkeep.latest_step(run) == step)
-dist.destroy_process_group()
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("case", "rank"),
-    [("plain", 0), ("object", 0), ("dataset", 0), ("change", 0), ("change", 1)],
-)
-def test_two_ranks_resume_from_their_last_step_only_if_both_have_checked_it(run, case, rank):
-    """`rank` has no time for its checks, or changes its weights after the loop."""
-    results = [ended(one) for one in start(2, ENDING_RANK, run, case, rank)]
-    assert [(code, out.strip()) for code, out, _ in results] == [(0, f"{case == 'plain'} True")] * 2

@@ -294,31 +294,6 @@ def test_last_step_reaches_disk_without_close(run: Path) -> None:
     assert len(list(run.glob("*3/*/CHECKPOINT.json"))) == 1
 
 
-def test_save_between_backward_and_optimizer_step_warns_about_gradients(
-    run: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    def trained(name: str, *, late: bool, to_none: bool = True) -> list[str]:
-        caplog.clear()
-        state = job()
-        with tierkeep.Checkpointer(run / name, **CLOSED) as ckpt:
-            ckpt.restore(state)
-            for step in range(1, 6):
-                state["model"](torch.ones(1, 2)).sum().backward()
-                if late:
-                    ckpt.save(step, state)
-                state["optim"].step()
-                if step % 2:
-                    state["optim"].zero_grad(set_to_none=to_none)
-                if not late:
-                    ckpt.save(step, state)
-        return [text for text in warnings(caplog) if "no gradients" in text]
-
-    assert trained("after", late=False) == []
-    assert trained("after-with-zeros", late=False, to_none=False) == []
-    (logged,) = trained("before", late=True)
-    assert "step 1 was saved between a backward pass and optimizer.step()" in logged
-
-
 def test_stale_optimizer_state_copy_warns_at_the_first_save(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -49,13 +49,13 @@ def test_dropped_checkpointer_warns_of_unsaved_steps(run, caplog):
     assert "reached step 12, but the next start begins at step 10" in caplog.text
 
 
-def test_close_warns_of_unsaved_steps_after_a_rollback(run, caplog):
+def test_close_names_the_step_to_resume_from_after_a_rollback(run, capfd):
     with train(run, 20) as ckpt:
         ckpt.save(21, STATE).wait("disk")
         ckpt.save(30, STATE).wait("disk")
         ckpt.restore(STATE, step=21, rollback=True)
         ckpt.step(22, STATE)
-    assert "reached step 22, but the next start begins at step 21" in caplog.text
+    assert "a restart resumes from step 21" in capfd.readouterr().err
 
 
 def test_close_warns_of_a_skipped_last_step(run, caplog):

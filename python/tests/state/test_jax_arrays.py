@@ -260,19 +260,6 @@ def test_loop_resumes_a_ref_from_a_complete_step(
     assert "before the loop" not in caplog.text
 
 
-@needs_refs
-def test_close_does_not_take_a_changed_ref_for_the_last_step(run: Path) -> None:
-    ref = jax.new_ref(jnp.zeros(4))
-    with tierkeep.Checkpointer(run, every=2) as ckpt:
-        ckpt.restore(state := {"w": ref})
-        for step in (1, 2, 3):
-            ref[...] += 1
-            ckpt.step(step, state)
-        ref[...] += 100
-    with tierkeep.Checkpointer(run) as ckpt:
-        assert ckpt.restore(state).step == ref[0]
-
-
 @pytest.mark.slow
 @needs("flax", "0.12.8", "variables with ref= and hijax=")
 @pytest.mark.parametrize("saved_as", ["plain", "same"])

@@ -42,8 +42,6 @@ class Sums:
 
     def __init__(self, tensors: Sequence[Any]) -> None:
         self._totals = _on_host(tensors)
-        #: The bytes that devices have to read.
-        self.device_bytes = 0
         on_devices: dict[Any, list[int]] = {}
         for index in (index for index, total in enumerate(self._totals) if total is None):
             tensor = tensors[index]
@@ -51,7 +49,6 @@ class Sums:
                 self._totals[index] = _of_copy(tensor)
             else:
                 on_devices.setdefault(tensor.device, []).append(index)
-                self.device_bytes += tensor.nbytes
         self._queued = [
             (indices, queue([tensors[index] for index in indices]))
             for indices in on_devices.values()

@@ -34,7 +34,6 @@ from tierkeep._base.settings._core import core_settings
 from tierkeep._base.settings._table import value
 from tierkeep._cluster.ranks import identity
 from tierkeep._job import launcher
-from tierkeep._job.decisions import is_success
 from tierkeep._job.loop.loop import Limit, Loop
 from tierkeep._job.loop.options import check_options
 from tierkeep._job.parts import Parts
@@ -43,6 +42,7 @@ from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._rename import Rename
 from tierkeep._restore._request import Request
 from tierkeep._run import _atexit
+from tierkeep._run._abort import is_success
 from tierkeep._run._closer import Closer
 from tierkeep._run._events import Callback
 from tierkeep._run._policy import Policy
@@ -692,7 +692,6 @@ class Checkpointer:
         request = Request(read_only, strict, include, exclude, rename, cast, grow, apply_changes)
         request = request.checked()
         rollback, read_only, accept_older = map(flag, (rollback, read_only, accept_older))
-        _atexit.before_restore(self._session.name)
         self._restorer.check(state, request)
         if not read_only and self._is_left_to_launcher():
             launcher.begin()
@@ -731,10 +730,12 @@ class Checkpointer:
     ) -> Save | None:
         """Saves `state` if a save is due at this step. Call it after every training step.
 
-        By default, tierkeep decides which steps are due. A step with `tags` always is. If the last
-        step was not due, `close` saves it, from the `state` that you have passed. A restart resumes
-        from it only if tierkeep has checked that this state is unchanged. So call `save` before you
-        change that state after the loop, as when you swap in averaged weights.
+        By default, tierkeep decides which steps are due. A step with `tags` always is.
+
+        Call `save` right after your loop, so that the last step is saved too. If you do not, and
+        that step was not due, `close` stores the state for `load` and `tierkeep export`. A restart
+        does not resume from that checkpoint, because your script may have changed the state after
+        the loop. It repeats the steps since the last save.
 
         If `every` is a number, a save is due if `step` is a multiple of it. It is also due if your
         step numbers have jumped over a multiple, as from 8 to 12 with `every=10`.
@@ -742,9 +743,6 @@ class Checkpointer:
         In a single-process job with `keep_best`, a step can also be due because its `metrics` are
         among the best so far. Several ranks with `keep_best` save every step, unless you set
         `every`.
-
-        A checkpoint contains no gradients. So if you accumulate them over several steps, a save
-        that is due waits for the step in which the optimizer uses them.
 
         The arguments mean the same as in the method `save`.
 
@@ -758,9 +756,9 @@ class Checkpointer:
                 weights, because only `save` replaces a checkpoint.
         """
         self._schedule.expect_metrics()
-        if self._schedule.wants(step, metrics, may_accumulate=True, has_tags=bool(tags)):
+        if self._schedule.wants(step, metrics, has_tags=bool(tags)):
             return self.save(step, state, metrics=metrics, tags=tags)
-        self._schedule.keep_for_close(lambda: state, metrics, state)
+        self._closer.left_step.note_unsaved(self._restorer.newest_step, lambda: state, metrics)
         self._schedule.skip(state)
         return None
 
@@ -773,6 +771,9 @@ class Checkpointer:
         tags: Iterable[str] = (),
     ) -> Save:
         """Saves `state` as the state after `step` completed training steps.
+
+        The checkpoint also has the gradients that no optimizer has used yet, so you may save in the
+        middle of a gradient accumulation.
 
         Normally, the method returns once the state has been copied to RAM. With
         `capture="overlap"`, it returns earlier, and the parameters and state of the optimizers that
@@ -889,7 +890,8 @@ class Checkpointer:
 
     def pin(self, step: int) -> None:
         """Pins the checkpoint of `step`, so that tierkeep never removes it when it deletes old
-        checkpoints. You may call this on one rank or on all ranks.
+        checkpoints. You may call this on one rank or on all ranks. The step must be saved, so call
+        `save` first unless you know that it was due.
 
         If other ranks are still saving the step, `pin` waits up to 30 seconds for them. It does not
         wait until the checkpoint is on disk or in the bucket: use `Save.wait` for that.
@@ -900,8 +902,6 @@ class Checkpointer:
                 checkpoint.
         """
         step = unsigned("step", step)
-        if step == self._restorer.newest_step:
-            self._closer.catch_up()
         self._session.handle.pin(step, True)
         if self._publisher is not None:
             self._publisher.send(step)
@@ -924,7 +924,6 @@ class Checkpointer:
         """
         levels = ("ram", "peer", "disk", "object")[: 3 + ("object" in self.settings)]
         seconds("timeout_s", timeout_s)
-        self._closer.catch_up()
         self._saves.wait_all(choice(*levels)("level", level or levels[-1]), timeout_s)
 
     def stop_requested(self) -> bool:
@@ -943,9 +942,6 @@ class Checkpointer:
         In a job with several ranks, all ranks stop after the same step, which the method `step`
         saves. That takes some seconds by default, and at most `3 * every` steps if `every` is a
         number. This last save is never skipped, and goes to disk regardless of `disk_every`.
-
-        In the middle of gradient accumulation, both the save and the stop are put off until the
-        optimizer has stepped.
 
         That delay lets the ranks agree on the last step without waiting for each other. A rank that
         has received the signal trains on to the next multiple of `every`, and there proposes to
@@ -981,17 +977,22 @@ class Checkpointer:
         rank's lock on the run, so that another process can take its place.
 
         `close` writes the newest checkpoint to the disk and the bucket even if settings such as
-        `disk_every` and `object_every` would skip that step. It logs a warning if the last steps
-        were trained but not saved.
+        `disk_every` and `object_every` would skip that step.
+
+        If your loop's last step was not saved, `close` first stores the state for `load` and
+        `tierkeep export`, but a restart does not resume from it. During an exception, as in a
+        `finally` block, `close` stores no such state, and records that the job has failed.
 
         Raises:
             DeadlineError: The wait took longer than `timeout_s` seconds. If you pass no timeout,
                 this is raised after 30 minutes without any progress. The checkpoint stays in the
                 tiers that it has reached.
+            InvalidError: The state of an unsaved last step cannot be stored.
             TierkeepError: The newest save failed, or was skipped because a node or a tier did not
                 answer. Or a step that a pin, `keep_best` or `keep_every` should keep is lost.
         """
         was_training = self._session.is_usable and self._restorer.has_begun
+        was_training &= not self._closer.is_failing()
         self._closer.close(None if timeout_s is None else seconds("timeout_s", timeout_s))
         if was_training and not self._schedule.has_stopped and self._is_left_to_launcher():
             launcher.finish_own_loop()

@@ -54,8 +54,3 @@ def exit_code(received: int | None) -> int:
     rank that stops because another one has got a signal.
     """
     return 128 + (signal.SIGINT if received == signal.SIGINT else signal.SIGTERM)
-
-
-def is_success(error: BaseException | None) -> bool:
-    """Whether a script that ends with `error` exits with 0."""
-    return error is None or (isinstance(error, SystemExit) and not error.code)

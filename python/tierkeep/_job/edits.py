@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 
 from tierkeep._base import _advice, _status
 from tierkeep._base._facts import Restored
-from tierkeep._job.decisions import is_success
 from tierkeep._job.parts import HasParts, parts_of
 from tierkeep._run import _stop
+from tierkeep._run._abort import is_success
 from tierkeep._state._script import Record, split_record
 from tierkeep._tierkeep import Found, fail_at_exit
 from tierkeep.errors import MismatchError
@@ -142,14 +142,12 @@ def expect(job: HasParts, *, is_tuned: bool, adds_groups: bool) -> None:
     restorer.new_settings.is_tuned, session.trainable.adds_groups = is_tuned, adds_groups
 
 
-def continue_in_memory(job: HasParts, state: Any, trained: Iterable[Any]) -> None:
-    """In place of a restore, for a state that is ahead of the run. `trained` are its modules and
-    optimizers.
-    """
+def continue_in_memory(job: HasParts, state: Any) -> None:
+    """In place of a restore, for a state that is ahead of the run."""
     session, restorer, *_ = parts_of(job)
     restorer.new_settings.look(state)
     session.trainable.look(state, is_new_run=True)
-    restorer.gradients.watch(trained)
+    restorer.gradients.watch(state)
 
 
 def end_setup(job: HasParts) -> None:

@@ -11,7 +11,7 @@ from tierkeep._base.settings._checks import flag
 from tierkeep._job.parts import HasParts, parts_of
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._request import Request
-from tierkeep._run import _atexit, _rollback
+from tierkeep._run import _rollback
 from tierkeep._run._branch import is_of_other_tool
 from tierkeep._run._restorer import Part, fill
 from tierkeep._state._script import split_record
@@ -70,7 +70,6 @@ class Finder:
                 "this framework cannot branch with resume_from. Leave it out, and create the "
                 f"branch with `tierkeep restore {source} --step N --to {self._session.name}`"
             )
-        _atexit.before_restore(self._session.name)
         found = self._restorer.find(
             step,
             attempt,

@@ -80,6 +80,8 @@ class Job(Finder):
         is_own_loop: the script decides when to restore and to close, so there is no `start`. It may
             handle a stop itself, by calling `stop_requested`.
         can_skip: the integration leaves out the data of `Facts.skipped_steps` (`loaders/skip.py`).
+        begins_later: the integration calls `begin_steps`, because its framework or its script may
+            clear the gradients between the restore and the first step.
     """
 
     def __init__(
@@ -91,6 +93,7 @@ class Job(Finder):
         stop: Stop | None = None,
         is_own_loop: bool = False,
         can_skip: bool = False,
+        begins_later: bool = False,
     ) -> None:
         super().__init__(ckpt)
         self._ckpt = ckpt
@@ -98,7 +101,7 @@ class Job(Finder):
         self._stop.forget()
         self._session.advisor.way_in = way_in
         self._restorer.facts.framework = framework
-        self._restorer.can_skip = can_skip
+        self._restorer.can_skip, self._restorer.begins_later = can_skip, begins_later
         self._schedule.listener.are_defaults = way_in is WayIn.ATTACHED
         if is_own_loop:
             self._schedule.listener.expect_ctrl_c()
@@ -108,6 +111,8 @@ class Job(Finder):
         self.changes = self._session.changes
         #: Collects a report from each rank, and gives all ranks the same answer.
         self.decide = self._session.decide
+        #: Gives the parameters their restored gradients.
+        self.begin_steps = self._restorer.begin_steps
         #: Checks a value of `rollback_to`, and returns the request for `find`.
         self.rollback = self._restorer.parse_rollback
 
@@ -208,6 +213,10 @@ class Job(Finder):
         """In place of `fill`, if the framework has loaded `state` from a checkpoint of its own."""
         self._restorer.prepare(state)
 
+    def follow(self, shared: Any) -> None:
+        """Names the models and optimizers that this rank trains, and that another rank saves."""
+        self._restorer.gradients.shared = shared
+
     def start(self, resumed: int, *, is_finished: bool = False, takes_ctrl_c: bool = True) -> None:
         """Call it before the first step. From now on, a stop signal no longer kills the process.
 
@@ -236,10 +245,8 @@ class Job(Finder):
         *,
         metrics: Mapping[str, float | None] | None = None,
         before: int | None = None,
-        may_accumulate: bool = False,
         may_stop: bool = True,
         state: Callable[[], Any] | None = None,
-        watched: Any = None,
     ) -> Action:
         """Decides about a step that has been trained. All ranks call this once for each step.
 
@@ -247,11 +254,8 @@ class Job(Finder):
             metrics: as in `Checkpointer.step`.
             before: the step of the last call, for an integration that saves in a later hook. It
                 must then call `will_save`.
-            may_accumulate: the script may accumulate gradients over several steps, so a save or a
-                stop waits for the update.
             may_stop: False if a signal is the framework's business.
             state: for a script's own loop. It returns what to save if this step is the last one.
-            watched: its parts, beside models and optimizers, that must then be unchanged.
         """
         schedule = self._schedule
         if self._is_own_loop:
@@ -260,16 +264,14 @@ class Job(Finder):
         if state is not None:
             schedule.expect_metrics()
         if before is None:
-            is_due = schedule.wants(step, metrics, may_accumulate=may_accumulate)
-        elif may_accumulate:
-            is_due = schedule.is_due_at_update(schedule.note_step(step), before)
+            is_due = schedule.wants(step, metrics)
         else:
             is_due = schedule.is_scheduled(schedule.note_step(step), before)
         if may_stop and schedule.stops_soon():
             self._stop.has_happened = True
             return Action.SAVE_AND_STOP
         if not is_due and state is not None:
-            schedule.keep_for_close(state, metrics, watched)
+            self._closer.left_step.note_unsaved(self._restorer.newest_step, state, metrics)
         return Action.SAVE if is_due else Action.CONTINUE
 
     def will_save(self, *, may_skip: bool = False, is_slow: bool = False) -> None:

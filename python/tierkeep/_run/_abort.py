@@ -89,6 +89,11 @@ def _note(session: Session, error: BaseException) -> None:
         session.opened.note_abort(is_abort(error) and not _stop.is_requested())
 
 
+def is_success(error: BaseException | None) -> bool:
+    """Whether a script that ends with `error` exits with 0."""
+    return error is None or (isinstance(error, SystemExit) and not error.code)
+
+
 def is_abort(error: BaseException) -> bool:
     """Whether a script that ends with `error` has failed by itself."""
     if isinstance(error, SystemExit):

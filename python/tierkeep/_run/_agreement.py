@@ -10,19 +10,13 @@ for a stop, which a save follows.
 - The first answer in the store counts, so no rank waits for another.
 - A rank uses the store only if its own answer is yes, or may differ from that of the others. So a
   step without a save or a plan costs no request while the schedule can be read.
-- A store that is cut off holds up a fixed schedule once, and for a few seconds.
 - Without a store, each rank keeps its own answer. Such ranks have no collective to wait in.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
-from tierkeep._cluster.ranks.entries import Requests, SharedEntries
+from tierkeep._cluster.ranks.entries import SharedEntries
 from tierkeep._run._session import Session
-from tierkeep._state._types import torch_if_imported
-
-_WAITS_WITHIN_SECONDS = 3.0
 
 
 class Agreement:
@@ -33,7 +27,6 @@ class Agreement:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._entries = SharedEntries(session.rank, session.world_size)
-        self._requests = Requests()
         # The attempt in which the ranks have agreed to stop.
         self._stopped_attempt: str | None = None
         #: Whether the store has answered no since the last save. The step that the core has chosen
@@ -61,24 +54,6 @@ class Agreement:
             if not own:
                 handle.end_with(step)
         return True
-
-    def waits(self, name: str, own: Callable[[], bool]) -> bool:
-        """Whether all ranks put off what is due at the step `name`. Their gradients may differ, so
-        without a store none does. That is rare, so while the store does not answer, each rank keeps
-        its own answer, as it does after the store has ended.
-        """
-        session = self._session
-        if session.world_size == 1:
-            return own()
-        if not torch_if_imported() or not self._entries.exists():
-            return False
-        if session.opened is None or session.opened.attempt_name() is None:
-            return False
-        key, answers = self._key(f"waits-{name}"), [own()]
-        if self._requests.are_done():
-            self._requests.add(lambda: answers.append(self._post(key, answers[0])))
-            self._requests.are_done(_WAITS_WITHIN_SECONDS)
-        return answers[-1]
 
     def _first_answer(self, question: str, own: bool) -> bool:
         session = self._session

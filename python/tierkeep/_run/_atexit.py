@@ -31,7 +31,7 @@ class _Open(Protocol):
     def at_exit(self) -> None: ...
 
 
-_open: weakref.WeakKeyDictionary[_Open, Closer] = weakref.WeakKeyDictionary()
+_open: weakref.WeakSet[_Open] = weakref.WeakSet()
 
 #: The threads that wait for garbage-collected Checkpointers.
 _threads: set[threading.Thread] = set()
@@ -42,16 +42,10 @@ def remember(handle: _Open, session: Session, closer: Closer) -> None:
     """Closes `handle` at the end of the process, unless somebody has closed it before. If `handle`
     is garbage-collected before that, a thread keeps `session` alive until its saves are stored.
     """
-    _open[handle] = closer
+    _open.add(handle)
     weakref.finalize(handle, _see_to_disk, session, closer).atexit = False
     if _pool.is_child():
         _pool.wait_before_end(session.changes, lambda: _finish(closer))
-
-
-def before_restore(run: str) -> None:
-    """A restore takes the place of the steps that this process has trained in `run`."""
-    for closer in list(_open.values()):
-        closer.give_way(run)
 
 
 @contextlib.contextmanager

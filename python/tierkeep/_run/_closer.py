@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import sys
 from collections.abc import Callable
 
+from tierkeep._base import _status
 from tierkeep._run import _abort
-from tierkeep._run._left_step import Left, LeftStep, left_tags
+from tierkeep._run._left_step import LeftStep, left_tags
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._saver import Saver
 from tierkeep._run._saves import failure, most_durable, not_there, with_way_out
@@ -34,23 +36,37 @@ class Closer:
         self._session, self._restorer, self._schedule = session, restorer, schedule
         self._saver, self.saves, self._publisher = saver, saver.saves, saver.publisher
         self.left_step = LeftStep(session)
+        # A script may train within an `except` block, as after a first try has run out of memory.
+        self._earlier_error = id(sys.exc_info()[1])
+
+    def is_failing(self) -> bool:
+        """Whether the caller runs because of an exception, as in a `finally` block."""
+        error = sys.exc_info()[1]
+        return not _abort.is_success(error) and id(error) != self._earlier_error
 
     def close(self, timeout_s: float | None) -> None:
         """See `Checkpointer.close`."""
         if not self._session.is_usable:
             return
+        failed = self.is_failing()
         try:
             self.save_left_step()
+        except Exception:
+            with contextlib.suppress(TierkeepError):
+                self.close(timeout_s)  # The earlier steps must still reach their tiers.
+            raise
         except BaseException:
             self.abort()
             raise
         self._session.begin_closing()
         left = self._session.countdown(timeout_s)
         try:
+            if failed:
+                _abort.note_error(self._session)
             self._end_checks()
-            self._store_last_save(IDLE_SECONDS if timeout_s is None else timeout_s, left)
+            self._store_last_save(timeout_s, left, failed=failed)
             self._report_stop()
-            self._publish(left)
+            self._publish(left, failed=failed)
         except BaseException:
             if self._publisher is not None:
                 self._publisher.close(0)
@@ -62,19 +78,23 @@ class Closer:
         self._restorer.checks.run(Check.closing)
         self._restorer.facts.framework = None  # It refers to the trainer.
 
-    def _store_last_save(self, timeout_s: float, left: Callable[[], float]) -> None:
+    def _store_last_save(
+        self, timeout_s: float | None, left: Callable[[], float], *, failed: bool
+    ) -> None:
         """Closes the session, and raises unless the newest save is where it should be."""
         self._send_to_all_tiers()
-        done = self._session.close(left, _ABORT_SECONDS, failed=False)
-        self.check_end(is_dropped=False)
+        done = self._session.close(left, _ABORT_SECONDS, failed=failed)
+        if not failed:
+            self.check_end(is_dropped=False)
         if not done:
-            raise DeadlineError(not_there(self.saves.newest, timeout_s))
+            waited = IDLE_SECONDS if timeout_s is None else timeout_s
+            raise DeadlineError(not_there(self.saves.newest, waited))
         self._check_stored()
 
-    def _publish(self, left: Callable[[], float]) -> None:
+    def _publish(self, left: Callable[[], float], *, failed: bool) -> None:
         newest, stop = self.saves.newest, self._restorer.after_stop.step
         if self._publisher is not None:
-            if newest is not None and not newest.progress().skipped:
+            if newest is not None and not newest.progress().skipped and not failed:
                 self._publisher.send(newest.step if stop is None else stop)
             self._publisher.close(left())
 
@@ -85,87 +105,34 @@ class Closer:
         self._restorer.checks.run(Check.ended, end)
 
     def save_left_step(self) -> None:
-        """Before a clean close: saves the newest step if the script has left its loop in it, or if
-        no save was due at its end.
+        """Before a clean close: stores a last step that is not saved, only for readers.
+
+        Raises:
+            TierkeepError: the job's result is not stored.
         """
         session, saved = self._session, self.saves.saved_step()
+        if self.is_failing():
+            return
         try:
-            unsaved = self._schedule.unsaved
-            is_unchanged = not unsaved.is_pending() or self._can_resume_pending_step()
-            if unsaved.agree(is_unchanged=is_unchanged) and unsaved.is_pending():
-                self._save_pending_step()
-            left = self.left_step.take(self._restorer.newest_step, saved) or self._take_changed()
-            if left is None:
+            if (left := self.left_step.take(self._restorer.newest_step, saved)) is None:
                 return
             # No tier may skip the step that the run resumes from.
             if self.saves.newest is not None:
                 session.handle.end_with(saved)
                 session.promote(saved)
-            self._saver.save(left.step, left.state, left.metrics, left_tags(saved))
+            self._saver.save(left.step, left.state(), left.metrics, left_tags(saved))
         except FencedError:
-            pass  # The newer start stores its own steps.
+            return  # The newer start stores its own steps.
         except (InvalidError, RuntimeError) as error:  # The script may have freed its model since.
-            if self._saver.capacity.refusal:
-                raise
-            logger.warning("the last step, %d, is not saved: %s", self._restorer.newest_step, error)
-
-    def _can_resume_pending_step(self) -> bool:
-        return self._schedule.unsaved.is_unchanged() and not self._has_unused_gradients()
-
-    def _save_pending_step(self) -> None:
-        """Saves the newest step that was not due, as one that the run resumes from."""
-        unsaved = self._schedule.unsaved
-        with unsaved.random_numbers():
-            last = unsaved.take()
-            self._saver.save(last.step, last.state, last.metrics, ())
-
-    def catch_up(self) -> None:
-        """Before a call that needs the newest step, or replaces it. Of several ranks, only one may
-        be making that call.
-        """
-        session, unsaved = self._session, self._schedule.unsaved
-        if session.world_size == 1 and session.is_usable and unsaved.is_between_steps():
-            with contextlib.suppress(FencedError):
-                if unsaved.is_pending() and self._can_resume_pending_step():
-                    self._save_pending_step()
-
-    def give_way(self, run: str) -> None:
-        """Before a restore of `run` by this Checkpointer or by another one."""
-        if self._session.is_usable and self._session.name == run:
-            self.catch_up()
-
-    def _has_unused_gradients(self) -> bool:
-        return self._schedule.owed is not None or bool(self._restorer.gradients.waiting())
-
-    def _take_changed(self) -> Left | None:
-        """The pending step that the run cannot resume from."""
-        unsaved, restorer = self._schedule.unsaved, self._restorer
-        if not unsaved.is_pending():
-            return None
-        if not unsaved.is_checked():
-            why = (
-                "checks of the state were too slow or not possible, so it may have changed after "
-                "step %d"
+            raise InvalidError(
+                f"the last step, {self._restorer.newest_step}, could not be stored at the close, "
+                f"so the run's newest step is {saved}: {error}"
+            ) from error
+        if left.is_complete and session.is_first:
+            _status.report(
+                f"step {left.step} is stored for load and export, but a restart resumes from step "
+                f"{saved}. To resume from the last step, call save right after the loop"
             )
-            advice = "call save(step, state) after the loop"
-        elif not unsaved.is_unchanged():
-            why = "weights, a loader or another part of the state changed after step %d"
-            advice = "use Checkpointer.loop, or call save(step, state) right after that step"
-        elif not self._has_unused_gradients():
-            why = "another rank has not shown that its state is unchanged since step %d"
-            advice = "use Checkpointer.loop, or call save(step, state) right after that step"
-        else:
-            why = "training has ended at step %d with gradients that no optimizer has used"
-            advice = "call save(step, state) after the loop"
-        has_trained = restorer.gradients.updates() > self._saver.updates_at_save
-        if self._session.is_first and (has_trained or not self._has_unused_gradients()):
-            logger.warning(
-                "%s. That step is saved for load and export, but the next start resumes from step "
-                "%d. To resume from the last step, %s",
-                *(why % restorer.newest_step, self.saves.saved_step(), advice),
-            )
-        self._schedule.owed = None
-        return unsaved.take()
 
     def finish(self) -> None:
         """Waits and raises as `close` does, for a Checkpointer that was garbage-collected. The rank

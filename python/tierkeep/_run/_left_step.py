@@ -4,16 +4,17 @@ Such a save gets a tag that names the last trained step. It can be loaded, but t
 that step (`core/src/catalog/after_stop.rs`). Repeating steps is safe, and skipping them is not.
 
 `AfterStop` keeps a `save(total, state)` after a stopped loop from marking a half-trained job as
-finished. `LeftStep` has the state of a loop that the script has left within a step. A loop cannot
-tell `break` from an exception, so only a clean close stores that state.
+finished. `LeftStep` has the state of a last step that was not saved: one in which the script has
+left `loop`, or one that it has passed to `step`. A loop cannot tell `break` from an exception, so
+only a clean close stores that state. The script may have changed it by then.
 
 # Invariants
 
 - The tag depends only on the order of calls, so all ranks agree without waiting for each other.
-- A step that was passed to `step` never gets it, and neither does the first save of a stopped loop.
+- A `save` of a step that was passed to `step` never gets it, nor the first one of a stopped loop.
 - Nor does the next number, if the optimizer has stepped between `step` and the check for a stop.
-- All ranks save a left step, or none does. A single rank's shard could otherwise complete a
-  checkpoint that the others have saved as trained.
+- All ranks save a step that may be half trained, or none does. A single rank's shard could
+  otherwise complete a checkpoint that the others have saved as trained.
 - A rank waits for the others only for seconds, unless all have left the loop in the same step.
 - A loop that has not been left does not keep its state or its Checkpointer alive.
 """
@@ -24,7 +25,7 @@ import contextlib
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from tierkeep._cluster.ranks.group import Group
@@ -96,15 +97,17 @@ class AfterStop:
 
 
 class Left(NamedTuple):
-    """What the loop would have saved at the end of the step."""
+    """What a save at the end of the step would have got."""
 
     step: int
-    state: Any
-    metrics: dict[str, float] | None
+    state: Callable[[], Any]
+    metrics: Mapping[str, float | None] | None
+    #: Whether the script has reported the step's end, by a call of `step`.
+    is_complete: bool
 
 
 class LeftStep:
-    """One rank's part in saving the step in which the loop was left."""
+    """One rank's part in saving the last step at the close."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -117,10 +120,17 @@ class LeftStep:
         """`take` calls this method of a loop, whose iterator may outlive the `for` statement."""
         self._ask_loop, self._left = weakref.WeakMethod(note_if_left), None
 
+    def note_unsaved(
+        self, step: int, state: Callable[[], Any], metrics: Mapping[str, float | None] | None
+    ) -> None:
+        """The script has passed `step`, which was not due, and may be its last."""
+        self._left = Left(step, state, metrics, is_complete=True)
+
     def note(self, step: int, state: Any, metrics: dict[str, float] | None) -> None:
         """The loop was left in `step`. An exception may be on its way, so this never waits."""
         session = self._session
-        is_new, self._left = self._left is None, Left(step, state, metrics)
+        is_new = self._left is None or self._left.is_complete
+        self._left = Left(step, lambda: state, metrics, is_complete=False)
         if not is_new:
             return
         self._attempt = session.handle.attempt_name()
@@ -144,6 +154,8 @@ class LeftStep:
         left, self._left, self._ask_loop = self._left, None, lambda: None
         if left is None or left.step < reached or left.step <= saved:
             return None
+        if left.is_complete:
+            return left if left.step == reached else None  # A restore may have gone back.
         if self._attempt != self._session.handle.attempt_name():
             return None  # The script has restored since.
         return left if self._session.world_size == 1 or self._have_all_left() else None

@@ -130,8 +130,8 @@ def latest_step(
 ) -> int | None:
     """Returns the step that `load` would read now, or None if the run has no checkpoint.
 
-    A job resumes from that step too, unless it is the step in which a script has left
-    `Checkpointer.loop` with `break`.
+    A job resumes from that step too, unless only `Checkpointer.close` has stored it, as after a
+    `break`.
 
     This function takes no lock and writes nothing. Its arguments mean the same as in `load`.
     """

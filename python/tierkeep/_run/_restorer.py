@@ -27,6 +27,7 @@ from tierkeep._base import _advice, _status
 from tierkeep._base._facts import Restored
 from tierkeep._base._notes import add_note
 from tierkeep._base.settings._checks import count
+from tierkeep._restore import _gradients
 from tierkeep._restore._builder import collector_paused
 from tierkeep._restore._plan import RestoreOptions, planned
 from tierkeep._restore._request import Request
@@ -42,7 +43,7 @@ from tierkeep._run._session import FENCE_SECONDS, Session
 from tierkeep._run._sources import Sources, is_newest_of_job
 from tierkeep._run.checks import Checks
 from tierkeep._run.checks.base import Check, Facts
-from tierkeep._state import _tree, _types
+from tierkeep._state import _tree
 from tierkeep._state._paths import Exclude, Include
 from tierkeep._state._script import Script, Values, split_record
 from tierkeep._state.torch import _fsdp1, _late_ddp, _loader_start
@@ -177,16 +178,18 @@ class Restorer:
         self.newest_step = 0
         #: The step of a restore that has begun and not succeeded. `save` refuses while it is set.
         self.failed_step: int | None = None
-        self.script = Script(session.rank, session.world_size, session.trainable)
+        self.gradients = Gradients(session.changes)
+        #: Gives the restored gradients to their parameters.
+        self._put_gradients: Callable[[], None] | None = None
+        #: Whether the job will call `begin_steps`. If not, a restore does.
+        self.begins_later = False
+        self.script = Script(session.rank, session.world_size, session.trainable, self.gradients)
         self.new_settings = NewSettings(self.script, session.rank, session.world_size)
         self.sources = Sources(session, self.script)
         session.advisor.used = self.script.rollbacks
-        self.gradients = Gradients(session.changes)
         self.after_stop = AfterStop(self.gradients.updates)
         self.kept = KeptSteps(session.settings)
-        self.facts = Facts(
-            session, policy, saves, self.kept, self.script, self.gradients, init_from
-        )
+        self.facts = Facts(session, policy, saves, self.kept, self.script, init_from)
         self.checks = Checks(self.facts)
 
     @property
@@ -258,6 +261,8 @@ class Restorer:
                 self._begin_training(state, restored.state if restored else state, request)
                 if found is not None and self._session.status.is_automatic:
                     self._session.status.resumed(found.step)
+            if not self.begins_later:
+                self.begin_steps()
         return restored
 
     @contextlib.contextmanager
@@ -308,6 +313,11 @@ class Restorer:
         with undo:
             restored = fill(parts, session.run, session.settings["threads"], self.script, finish)
             undo.pop_all()
+        if is_resume or (self.begins_later and request.include is None):
+            record = self.script.saved_record
+            self._put_gradients = _gradients.read(
+                found, record, restored.state, self.gradients, options
+            )
         # A script that goes back during its training keeps what it has frozen by then.
         line = repeats.finish(sets_switches=not self.script.has_saved) if repeats else None
         _late_ddp.include(repeats.frozen if repeats else [], session.changes)
@@ -317,6 +327,12 @@ class Restorer:
             tags = tuple(tag for tag in restored.meta["tags"] if tag != FINISHED)
             return dataclasses.replace(restored, attempt=0, meta={**restored.meta, "tags": tags})
         return restored
+
+    def begin_steps(self) -> None:
+        """Ends a restore, after whatever set-up the script does before its first step."""
+        put, self._put_gradients, self.begins_later = self._put_gradients, None, False
+        if put is not None:
+            put()
 
     def is_parent(self, found: Found | None) -> bool:
         """Whether `found` is the checkpoint from which this run branches."""
@@ -363,9 +379,6 @@ class Restorer:
         self._session.trainable.look(state)
         with _loader_start.skipping_unstarted(state):
             _early.prepare(self._session, state)
-        if _types.torch_if_imported():
-            found = _tree.leaves(state, tensors=False, is_leaf=_types.is_copy)
-            self.gradients.watch(live for _, live in found if not _types.is_copy(live))
         self.checks.run(Check.training, self.newest_step, state, is_strict=strict)
         _abort.watch(self._session)
 

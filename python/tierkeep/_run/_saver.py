@@ -46,8 +46,6 @@ class Saver:
         self._has_stall_begun = False
         #: The step of the last call of `save`, even if that failed.
         self.attempted_step: int | None = None
-        #: How often the optimizers had stepped at the last save.
-        self.updates_at_save = 0
 
     def begin_stall(self) -> None:
         """The time from now on counts towards the stall of the next save. Training that is still
@@ -81,7 +79,6 @@ class Saver:
             save = self._copy(number, beside, metadata, may_skip, guarded)
 
         self._session.note_progress()
-        self.updates_at_save = self._restorer.gradients.updates()
         self._schedule.end_save(number, metadata[0])
         self.saves.add(save, self._skips.after_save(save, may_skip=may_skip))
         self._session.devices.raise_wrong_copy()
@@ -180,8 +177,7 @@ class Saver:
         change, kept = Change(*found), None
         if not is_scheduled:
             kept = self.second_saves.make_room(step, change, is_asked_for=is_asked_for)
-        # While gradients accumulate, the number may stay the same, and statistics of layers change.
-        elif change.weights is not None and not self._restorer.gradients.waiting():
+        elif change.weights is not None:
             raise InvalidError(
                 f"step() was called again with step {step}, although {change.weights} has changed: "
                 "count steps over all epochs. To replace the checkpoint of a step, call save()"

@@ -1,10 +1,7 @@
 """`Schedule`: decides which steps of one rank are saved, and after which one it stops.
 
-# Invariants
-
-- All ranks wait for an update or none does, if all ask. Ranks that cannot agree never wait.
-- A step looks at the gradients only if it would otherwise save, stop, or plan either.
-- Every wait ends, even if the script never uses or clears some gradients.
+A call of `step` that repeats its number after a backward pass is within the next step, because the
+script counts its updates. Such a call neither saves nor stops.
 """
 
 from __future__ import annotations
@@ -12,39 +9,25 @@ from __future__ import annotations
 import logging
 import operator
 import time
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from tierkeep._base import _advice
 from tierkeep._base.settings._checks import integer
 from tierkeep._run import _stop, _supervisor
 from tierkeep._run._agreement import Agreement
-from tierkeep._run._last_step import LastStep
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._session import Session
 from tierkeep._run.checks.base import Check
-from tierkeep._state.torch._gradients import Gradients
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
 
-#: A wait for an update ends after so many steps, or steps in which some optimizer has stepped, or
-#: seconds.
-_STEPS_MAX, _UPDATES_MAX, _SECONDS_MAX = 1024, 32, 600.0
 # A metric that every step has may improve at every step. It causes saves only while all saves have
 # taken less than these seconds plus this share of the job's time.
 _BEST_SECONDS, _BEST_SHARE = 60.0, 0.05
 # Calls of `step` that are so far apart follow evaluations, and do not only accumulate gradients.
 _EPOCH_STEPS_MIN = 10
-
-
-@dataclass(slots=True)
-class Owed:
-    """A scheduled save that waits for an update."""
-
-    #: Whether one of the steps in its place would have gone to a tier that leaves out others.
-    is_promoted: bool = False
 
 
 class Schedule:
@@ -54,9 +37,7 @@ class Schedule:
         self._session, self._restorer = session, restorer
         self._policy = policy = restorer.policy
         self._kept, self._agreement = restorer.kept, Agreement(session)
-        self._update = _UpdateWait(restorer.gradients, self._agreement)
-        self.owed: Owed | None = None
-        self.unsaved = LastStep(restorer, session)
+        self._is_within_step = False
         # The attempt and the step for which `every="auto"` has last asked for a save.
         self._auto_saved: tuple[int | None, int] | None = None
         self.listener = _stop.Listener(session, policy.stop_signals)
@@ -77,65 +58,40 @@ class Schedule:
         step: int,
         metrics: Mapping[str, float | None] | None = None,
         *,
-        may_accumulate: bool = False,
         has_tags: bool = False,
     ) -> bool:
-        """Whether `step` has to be saved. Called once for each step. With `may_accumulate`, a save
-        waits while gradients do, unless the step's tags or evaluation would get lost.
-        """
+        """Whether `step` has to be saved. Called once for each step."""
         before, number = self._restorer.newest_step, self.note_step(step)
         self.step_calls += 1
         if number < before or self._kept.missed is not None:
             self._restorer.checks.run(Check.stepped, number, before)
             self._kept.missed = None
         is_evaluation = self._kept.is_evaluation(number, metrics)
-        is_urgent = has_tags or (is_evaluation and self.step_calls > 1)
-        self._update.begin_step(number, may_accumulate=may_accumulate, is_urgent=is_urgent)
-        if self._session.world_size == 1 and self._last_step.is_now(self._update.waits):
+        is_repeat = (
+            number == before and not has_tags and not (is_evaluation and self.step_calls > 1)
+        )
+        is_within = self._is_within_step = is_repeat and self._restorer.gradients.are_pending()
+        if self._session.world_size == 1 and self._last_step.is_now(is_within_step=is_within):
             if self._session.opened is not None:
                 # No tier skips this step.
                 self._session.handle.stop_requested(number, self._policy.every, True)
             return True
-        self._is_asked = self._is_scheduled_at_update(number, before)
+        if is_within:
+            return False
+        # A script may skip the numbers that `every` divides.
+        self._is_asked = self.is_scheduled(number, min(before, number - 1))
         self._is_asked |= has_tags and bool(self._policy.auto)
         is_rare = number - before >= _EPOCH_STEPS_MIN
         may_count = metrics is not None and (is_evaluation or is_rare or self._policy.auto)
         if may_count and not self._is_asked and self._kept.is_among_best(metrics):
             # Only a single process can be sure that all ranks have this value.
-            may_save = self._session.world_size == 1 and (is_evaluation or self._has_time())
-            self._is_asked = may_save and not self._update.waits()
+            self._is_asked = self._session.world_size == 1 and (is_evaluation or self._has_time())
             # A first call cannot tell an evaluation from a metric that every step has.
-            if not may_save and self.step_calls > 1:
+            if not self._is_asked and self.step_calls > 1:
                 self._kept.missed = number
         if not self._is_asked:
             self._restorer.check_begun()
         return self._is_asked
-
-    def is_due_at_update(self, step: int, before: int) -> bool:
-        """In place of `is_scheduled`, if gradients may accumulate over several steps."""
-        self._update.begin_step(step, may_accumulate=True, is_urgent=False)
-        return self._is_scheduled_at_update(step, before)
-
-    def _is_scheduled_at_update(self, step: int, before: int) -> bool:
-        """`is_scheduled`, with each save moved to the next step in which no gradients wait. A step
-        that is to stay for ever is saved too.
-        """
-        if self._policy.auto:
-            self._restorer.begin_if_new()
-            # A plan names the tiers of its own step only, so the plan waits in place of the save.
-            waits = self._session.handle.plans_at(step) and self._update.waits()
-            if waits and not _is_multiple(step, before, self._kept.intervals):
-                return False
-        # A script that accumulates gradients may skip the numbers that `every` divides.
-        if not self.is_scheduled(step, min(before, step - 1)) and self.owed is None:
-            return False
-        if not self._update.waits():
-            return True
-        if step > before:
-            intervals = map(self._session.settings.get, ("disk_every", "object_every"))
-            self.owed = Owed(self.owed is not None and self.owed.is_promoted)
-            self.owed.is_promoted |= _is_multiple(step, before, intervals)
-        return _is_multiple(step, before, self._kept.intervals)
 
     def is_scheduled(self, step: int, before: int) -> bool:
         """Whether `step`, which follows `before`, is due. Call it before `stop_requested`."""
@@ -188,6 +144,7 @@ class Schedule:
             self._restorer.newest_step = number
             self._session.trainable.end_setup()
             self._restorer.after_stop.note_trained()
+            self._restorer.gradients.end_step()
             if (handle := self._session.opened) is not None and number < 2**64:
                 handle.note_step(number)
             self._session.note_progress()
@@ -217,13 +174,6 @@ class Schedule:
         """The next save is only due by the schedule, so an outage may skip it."""
         self._is_asked = True
 
-    def keep_for_close(
-        self, state: Callable[[], Any], metrics: Mapping[str, float | None] | None, watched: Any
-    ) -> None:
-        """After a step without a save, which may be the script's last. See `LastStep.note`."""
-        if self._policy.auto or self.owed is not None:
-            self.unsaved.note(state, metrics, watched)
-
     def expect_metrics(self) -> None:
         """The script passes its metrics to `step`. Several ranks could not tell which steps are the
         best without waiting for each other, so by default they save all.
@@ -244,16 +194,11 @@ class Schedule:
         return is_asked
 
     def end_save(self, step: int, metrics: Mapping[str, float]) -> None:
-        """A save in the middle of an accumulation does not replace the owed one."""
+        """Called after each save."""
         self._kept.was_saved(step, metrics)
-        self.unsaved.forget()
         if self._restorer.owes_first_step:
             self._restorer.note_first_save()
             self._session.promote(step)
-        if self.owed is not None and not self._update.is_waiting:
-            owed, self.owed = self.owed, None
-            if owed.is_promoted:
-                self._session.promote(step)
 
     # -- stopping ----------------------------------------------------------------------------
 
@@ -272,14 +217,10 @@ class Schedule:
         Several ranks stop within seconds, whatever `every` is.
         """
         asked = _stop.requested(self.listener)
-        if not asked and self._session.world_size == 1:
+        if self._is_within_step or (not asked and self._session.world_size == 1):
             return False
         handle = self._session.handle
         step = self._restorer.newest_step
-        # Several ranks stop at a step with a plan.
-        may_stop = self._session.world_size == 1 or handle.plans_at(step)
-        if self._update.waits() if may_stop else self._update.is_waiting:
-            return False
         if self._policy.auto:
             own = handle.auto_stop_requested(step, asked)
         else:
@@ -296,8 +237,8 @@ class Schedule:
         if self._session.world_size == 1:
             newest = self._restorer.saves.newest
             is_saved = newest is not None and newest.step >= self._restorer.newest_step
-            asked = self._last_step.ends(asked, is_saved and not self._update.is_waiting)
-        elif self._update.is_waiting:
+            asked = self._last_step.ends(asked, is_saved)
+        elif self._is_within_step:
             return False
         if self._session.opened is None:
             return asked and self._session.world_size == 1
@@ -320,65 +261,3 @@ class Schedule:
 def _is_multiple(step: int, before: int, intervals: Iterable[int | None], above: int = 1) -> bool:
     """Whether `step` is new, and a multiple of an interval that is larger than `above`."""
     return step > before and any(n and n > above and step % n == 0 for n in intervals)
-
-
-@dataclass
-class _Wait:
-    began: float
-    #: The result of `Gradients.updates` at the last step.
-    count: int
-    steps: int = 0
-    updates: int = 0
-
-
-class _UpdateWait:
-    """Puts off scheduled saves and stops while gradients wait for an optimizer."""
-
-    def __init__(self, gradients: Gradients, agreement: Agreement) -> None:
-        self._gradients, self._agreement = gradients, agreement
-        #: A script may keep its number while it accumulates, so the calls with it are counted.
-        self._step = self._repeats = -1
-        self._is_urgent = False
-        #: None until the step asks.
-        self._answer: bool | None = False
-        self._wait: _Wait | None = None
-        #: Those whose gradients have outlasted a wait.
-        self._ignored: set[int] = set()
-
-    def begin_step(self, step: int, *, may_accumulate: bool, is_urgent: bool) -> None:
-        """`may_accumulate` is the same on all ranks. `is_urgent`: this rank prefers not to wait."""
-        self._gradients.end_round()
-        self._repeats = self._repeats + 1 if step == self._step else 0
-        self._step, self._is_urgent = step, is_urgent
-        if not self._answer:
-            self._wait = None
-        self._answer = None if may_accumulate else False
-
-    @property
-    def is_waiting(self) -> bool:
-        """Whether `waits` has returned True in this step."""
-        return bool(self._answer)
-
-    def waits(self) -> bool:
-        """Whether this step neither saves by the schedule nor stops."""
-        if self._answer is None:
-            self._answer = self._agreement.waits(f"{self._step}-{self._repeats}", self._proposes)
-        return self._answer
-
-    def _proposes(self) -> bool:
-        waiting = self._gradients.waiting(self._ignored)
-        if not waiting:
-            self._ignored.clear()
-        if self._is_urgent or waiting <= self._ignored:
-            return False
-        now, count = time.monotonic(), self._gradients.updates()
-        wait = self._wait = self._wait or _Wait(now, count)
-        wait.steps += 1
-        wait.updates += count > wait.count
-        wait.count = count
-        if wait.steps > _STEPS_MAX or wait.updates >= _UPDATES_MAX:
-            self._ignored |= waiting
-        elif now - wait.began < _SECONDS_MAX:
-            return True
-        logger.info("step %d no longer waits for an optimizer to use its gradients", self._step)
-        return False

@@ -23,7 +23,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
@@ -363,8 +363,7 @@ class LastStep:
     """Lets the loop of a process alone end after a step that is saved, whatever `every` is.
 
     A signal usually comes between two saves. The step that ends after it is saved and is the last
-    one. If the signal comes after that step was looked at, or gradients wait for the optimizer,
-    the loop goes on to the next step that can be saved.
+    one. If the signal comes after that step was looked at, the loop trains one more step.
     """
 
     def __init__(self, listener: Listener) -> None:
@@ -373,14 +372,12 @@ class LastStep:
         self._is_asked_for = False
         self._has_stepped = self._has_come = False
 
-    def is_now(self, waits: Callable[[], bool]) -> bool:
-        """Called after each step. Whether to save it as the last one: true once. Never true while
-        the step `waits` for an update.
-        """
+    def is_now(self, *, is_within_step: bool) -> bool:
+        """Called for each call of `step`. Whether to save it as the last one: true once."""
         self._has_stepped = True
         if self._has_come or not self._is_asked_for or not requested(self._listener):
             return False
-        self._has_come = not waits()
+        self._has_come = not is_within_step
         return self._has_come
 
     def ends(self, asked: bool, is_saved: bool) -> bool:

@@ -18,6 +18,8 @@ PER_RANK = "tierkeep_per_rank"
 SCRIPT = "tierkeep:script"
 #: Its field, in a state that is a dataclass or a NamedTuple.
 SCRIPT_FIELD = "tierkeep_script_"
+#: The field of that record with the gradients. The core knows it too (`core/src/state/path.rs`).
+GRADIENTS = "tierkeep_gradients"
 #: The key of the files that `BestModels` has added to a state. A restore skips it.
 BEST_FILES = "tierkeep:best"
 #: The key, in a step of an attached Orbax manager, of all that is no array.

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import array
 import contextlib
-import contextvars
 import importlib
 import logging
 import random
@@ -24,8 +23,6 @@ logger = logging.getLogger("tierkeep")
 GPU_KINDS = ("cuda", "xpu")
 # The state of a GPU's generator is its seed, followed by its offset, which is 0 until it is used.
 _OFFSET_BYTES = 8
-
-_EARLIER = contextvars.ContextVar[dict[str, Any] | None]("earlier", default=None)
 
 
 class Rng:
@@ -54,7 +51,7 @@ class Rng:
         """Returns the current states of the generators."""
         if module_if_has("numpy", "ndarray"):
             importlib.import_module("numpy.random")  # numpy imports it only at its first use.
-        return imported_states() | (_EARLIER.get() or {})
+        return imported_states()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restores the generators, except for GPUs that this process lacks. The current
@@ -132,16 +129,6 @@ def kept() -> Iterator[None]:
         yield
     finally:
         Rng().load_state_dict(before)
-
-
-@contextlib.contextmanager
-def as_they_were(states: dict[str, Any]) -> Iterator[None]:
-    """In this block, an `Rng` saves this result of `imported_states`. No generator changes."""
-    token = _EARLIER.set(states)
-    try:
-        yield
-    finally:
-        _EARLIER.reset(token)
 
 
 def plain(state: Any) -> Any:

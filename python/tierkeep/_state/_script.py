@@ -37,6 +37,8 @@ from tierkeep._state._rng import Rng, checksums, separate
 from tierkeep._state.models._models import Models
 from tierkeep._state.torch import _data_position, _tensors, _wrappers
 from tierkeep._state.torch._addresses import Options
+from tierkeep._state.torch._expanded import stand_in
+from tierkeep._state.torch._gradients import Gradients
 from tierkeep._state.torch._placement import param_devices
 from tierkeep._state.torch._trainable import Trainable
 from tierkeep._state.torch._trained import Base, Trained
@@ -116,30 +118,17 @@ class Record(NamedTuple):
     devices: dict[str, list[str]] | None = None
     #: `_placement.param_devices`, from before the restore.
     param_devices: list[str] | None = None
+    #: The stored tree of `Gradients.to_save`.
+    gradients: Any = None
 
     def settings(self) -> Values:
         """`values`, with the number of ranks that they were chosen for."""
         return {RANKS: self.world_size, **self.values} if self.world_size else self.values
 
 
-class _Stored(NamedTuple):
-    text: str
-
-
-class _WithModels(NamedTuple):
-    text: str
-    models: str
-
-
-class _WithLoop(NamedTuple):
-    text: str
-    models: str
-    progress: dict[str, Any]
-
-
-# With the name of `Gap`, every release takes the record for an entry without a value.
-for _kind in (_Stored, _WithModels, _WithLoop):
-    _kind.__module__, _kind.__qualname__ = _gaps.Gap.__module__, _gaps.Gap.__qualname__
+def _record(**fields: Any) -> Any:
+    """With the name of `Gap`, every release takes the record for an entry without a value."""
+    return _with_field(_gaps.Gap, tuple(fields))(**fields)
 
 
 def split_record(tree: Any) -> tuple[Any, Record | None]:
@@ -166,15 +155,15 @@ def split_record(tree: Any) -> tuple[Any, Record | None]:
 
 def has_room_for_record(state: Any) -> bool:
     """False for a single tensor or object."""
-    return _with_record(state, _Stored("")) is not state
+    return _with_record(state, _record(text="")) is not state
 
 
 def only_record(progress: dict[str, Any]) -> dict[str, Any]:
     """An empty state with `progress` in its record, to see whether that can be stored."""
-    return {_markers.SCRIPT: _WithLoop("", "", progress)}
+    return {_markers.SCRIPT: _record(text="", models="", progress=progress)}
 
 
-def _with_record(state: Any, stored: _Stored | _WithModels | _WithLoop) -> Any:
+def _with_record(state: Any, stored: Any) -> Any:
     """A shallow copy of `state` with the record as its last child."""
     if type(state) in _tree.DICTS:
         state = state.copy()
@@ -218,6 +207,7 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
             *(members.get(name) for name in ("rank", "seeds", "forms", "sources", "inputs")),
         )._replace(
             loop=fields.get("progress", fields.get("loop")),
+            gradients=fields.get(_markers.GRADIENTS),
             trainable=members.get("trainable"),
             source_files=members.get("source_files"),
             replaced=members.get("replaced"),
@@ -233,8 +223,10 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
 class Script:
     """The settings of the script that this process runs."""
 
-    def __init__(self, rank: int, world_size: int, trainable: Trainable) -> None:
-        self._rank, self._world_size = rank, world_size
+    def __init__(
+        self, rank: int, world_size: int, trainable: Trainable, gradients: Gradients
+    ) -> None:
+        self._rank, self._world_size, self._gradients = rank, world_size, gradients
         #: An adapter calls its `end_setup` when training begins.
         self.trainable = trainable
         self._before: Values | None = None
@@ -250,7 +242,7 @@ class Script:
         self._replaced: dict[str, list[str]] = {}
         # Those of the current state, by the model's id.
         self._trained: dict[int, Trained] = {}
-        self._stored: _Stored | _WithModels | None = None
+        self._stored: dict[str, str] | None = None
         self._has_begun = self.has_saved = False
         self._inputs: Inputs = {}
         self._changes: dict[str, Any] = {}
@@ -313,6 +305,7 @@ class Script:
             if (earlier := self._trained.get(key, live)) is not live:
                 live.follow(earlier)
         self._trained = now
+        self._gradients.watch(state)
 
     def beside(self, state: Any) -> Any:
         """`state` with the record, ready to be saved."""
@@ -329,9 +322,10 @@ class Script:
             self._replaced, self._stored = replaced, None
         if self._models.update(state):
             self._stored = None
+        gradients = self._gradients.to_save()
         has_content = self.loop or self._inputs or self._params.names or self._models.records()
         has_history = self.rollbacks or self._settings or self._changes or self._parent
-        if self._before is None and not (has_content or has_history):
+        if self._before is None and not (has_content or has_history or gradients):
             return state
         if self._devices is None:
             self._devices = param_devices(state)
@@ -354,13 +348,20 @@ class Script:
                 **({"branch_of": self._parent._asdict()} if self._parent else {}),
                 **({"rollbacks": sorted(self.rollbacks)} if self.rollbacks else {}),
             }
-            text, models = json.dumps(members), self._models.records()
-            described = json.dumps(models, separators=(",", ":"))
-            self._stored = _WithModels(text, described) if models else _Stored(text)
-        if self.loop is None:
-            return _with_record(state, self._stored)
-        described = getattr(self._stored, "models", "[]")
-        return _with_record(state, _WithLoop(self._stored.text, described, self.loop()))
+            self._stored = {"text": json.dumps(members)}
+            if models := self._models.records():
+                self._stored["models"] = json.dumps(models, separators=(",", ":"))
+        fields: dict[str, Any] = {**self._stored}
+        if self.loop is not None:
+            fields |= {"models": fields.get("models", "[]"), "progress": self.loop()}
+        if gradients is None:
+            return _with_record(state, _record(**fields))
+        record = _record(**fields, **{_markers.GRADIENTS: gradients})
+        if not _tree.is_object(state):
+            return _with_record(state, record)
+        copy = stand_in(state, ())
+        vars(copy)["state"] = _with_record(copy.state, record)
+        return copy
 
     def is_new(self, keys: Keys, record: Record | None) -> bool:
         """Whether the script has added the plain value at `keys` since the run began. Called for

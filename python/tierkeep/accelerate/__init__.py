@@ -8,6 +8,8 @@
         for step, batch in enumerate(loader, found.step + 1 if found else 1):
             ...
             keeper.step(step)                           # saves if due, and stops at a signal
+            if step == total:
+                keeper.save(step)                       # a restart resumes only from a save
 
 `Keeper` replaces `accelerator.save_state` and `load_state`, and saves the same: models, optimizers,
 schedulers, the gradient scaler, the objects of `register_for_checkpointing`, loaders, the random

@@ -26,12 +26,13 @@ from tierkeep._base.settings._retention import keeping
 from tierkeep._job import edits, launcher
 from tierkeep._job.carried_files import FILES
 from tierkeep._job.checkpointer import Checkpointer
-from tierkeep._job.decisions import Action, is_success
+from tierkeep._job.decisions import Action
 from tierkeep._job.job import Job
 from tierkeep._job.loaders import followed, of_accelerate
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._restore._request import Request
+from tierkeep._run._abort import is_success
 from tierkeep._run._policy import chosen_every
 from tierkeep._run.checks.base import Framework
 from tierkeep._state._rng import Rng
@@ -188,19 +189,11 @@ class Keeper:
         then closes the `Keeper`, and exits the process with the code 143, or 130 after Ctrl-C. If
         your script calls `stop_requested`, the method only saves, and leaves the stop to you.
 
-        In the middle of gradient accumulation, a save or a stop waits for the optimizer's step, as
-        in `Checkpointer.step`.
+        Call `save` for your last step too, for the reason given under `Checkpointer.step`.
         """
-        places: dict[int, State] = {}
-        state = functools.partial(self._to_save, self._all(), step, places)
-        lists = prepared(self.accelerator)
-        watched = [lists.schedulers, lists.custom]
-        action = self._job.after_step(
-            step, metrics=metrics, may_accumulate=True, state=state, watched=watched
-        )
+        state = functools.partial(self._to_save, self._all(), step)
+        action = self._job.after_step(step, metrics=metrics, state=state)
         if action is Action.CONTINUE and not (tags and self._is_auto):
-            if self._is_auto:  # The close may save this step, after a `break` has ended the pass.
-                places.update((key, place.snapshot()) for key, place in self._places.items())
             return None
         save = self.save(step, metrics=metrics, tags=tags)
         if action is Action.SAVE_AND_STOP:
@@ -211,13 +204,10 @@ class Keeper:
         self, step: int, *, metrics: Mapping[str, float] | None = None, tags: Iterable[str] = ()
     ) -> Save:
         """Saves now, regardless of `every`. See `Checkpointer.save` for the details."""
-        state = self._to_save(self._all(), step, {})
+        state = self._to_save(self._all(), step)
         return self.ckpt.save(step, state, metrics=metrics, tags=tags)
 
-    def _to_save(self, held: RankState, step: int, places: Mapping[int, State]) -> Any:
-        """`places` are those of the loaders at `step`, if that step is past."""
-        for key, place in self._places.items():
-            place.earlier = places.get(key)
+    def _to_save(self, held: RankState, step: int) -> Any:
         self._job.will_save(is_slow=bool(self._hooks.savers))
         self._hooks.call(step)
         return held.saved
@@ -284,6 +274,7 @@ class Keeper:
                 self.ckpt, self._job, lists.models, lists.optimizers, self._trained, rest, internal
             )
             self._parts = parts
+            self._job.follow(self._held.big)
         return self._held
 
     def _place(self, index: int, loader: Any) -> FollowedPlace:

@@ -97,9 +97,6 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     without a state reads the earlier batches of the interrupted epoch again to get there. To save
     that time, give the stream a state, and load it with torchdata's `StatefulDataLoader`.
 
-    Gradients are not saved. Under manual optimization, a scheduled save or a stop therefore waits
-    until the optimizers have used their gradients, as it does under `Checkpointer.loop`.
-
     After SIGTERM or Ctrl-C, all ranks save the same step and stop, and `fit` returns. tierkeep then
     exits before the script can write the partly trained model: with the code 143, or 130 after
     Ctrl-C. To handle the stop in your script instead, read the property `stopped` after `fit`.

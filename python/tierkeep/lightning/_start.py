@@ -65,7 +65,14 @@ class Start:
         )
         _compat.check_trainer(_host.PACKAGE, trainer, writers_of(trainer))
         self.ckpt = best_model.open_run(of_run, *_best.ranking_of(trainer))
-        self.job = Job(self.ckpt, way_in, framework=framework_of(trainer), stop=stop, can_skip=True)
+        self.job = Job(
+            self.ckpt,
+            way_in,
+            framework=framework_of(trainer),
+            stop=stop,
+            can_skip=True,
+            begins_later=True,
+        )
         limits = trainer.max_steps, trainer.max_epochs
         self.rules = StopRules(_host.EarlyStopping, limits, hook_owners(trainer))
         named = None if way_in is WayIn.ATTACHED else of_run.get("stop_signals")
@@ -97,7 +104,7 @@ class Start:
             self.job.find(
                 rollback_to=self.job.rollback(self._options.of_restore.get("rollback_to"))
             )
-            edits.continue_in_memory(self.job, self.state, [module, *trainer.optimizers])
+            edits.continue_in_memory(self.job, self.state)
         else:
             old, new = dict(vars(module)), vars(module)
             self._restore()

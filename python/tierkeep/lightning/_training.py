@@ -56,6 +56,7 @@ class Training:
             wrap(early, _compat.CHECK_EARLY_STOPPING, functools.partial(_check_early, early))
 
     def _run(self, run: Callable[[], None]) -> None:
+        self._start.job.begin_steps()
         run()
         self._start.repeat_end(self._keeper, self._put_newest_back)
 
@@ -94,8 +95,7 @@ class Training:
             self.validations.drop(trainer)
             return  # The batch has only accumulated gradients.
         self._seen = step
-        is_manual = _steps.is_manual(trainer)
-        action = self._start.job.after_step(step, before=before, may_accumulate=is_manual)
+        action = self._start.job.after_step(step, before=before)
         ends_epoch = _compat.ends_epoch(trainer)
         is_last = 0 < trainer.max_steps <= trainer.global_step
         is_last |= ends_epoch and 0 < trainer.max_epochs <= trainer.current_epoch + 1

@@ -307,7 +307,9 @@ impl Inner {
             floats = remembered.floats.take(); // Only the newest save keeps them.
             remembered.judged.clone()
         });
-        let is_unchanged = floats.is_some_and(|before| before.is_same(&taken.floats));
+        // Weights do not change while gradients accumulate.
+        let is_unchanged = floats.is_some_and(|before| before.is_same(&taken.floats))
+            && !taken.floats.has_gradients();
         let unchanged =
             before.as_ref().filter(|_| is_unchanged).map_or(0, |before| before.unchanged + 1);
         // Weights that are NaN stay so, and that has its own warning.

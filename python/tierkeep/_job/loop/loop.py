@@ -94,7 +94,7 @@ class Loop:
         self._saves = not flag(restore.get("read_only"))
         #: Whether `tierkeep run` has started the script for this run, and waits for its reports.
         self._is_launched = self._saves and launcher.is_run(session.name)
-        self._job = Job(ckpt, WayIn.LOOP, can_skip=data is not None)
+        self._job = Job(ckpt, WayIn.LOOP, can_skip=data is not None, begins_later=True)
         if self._is_launched:
             # The flag replaces a request that the script may have from earlier.
             restore = {
@@ -123,7 +123,9 @@ class Loop:
         try:
             self.restored: Restored | None = ckpt.restore(state, **restore)
         finally:
-            restorer.can_skip = False  # The script may call `restore` itself later.
+            restorer.can_skip = restorer.begins_later = (
+                False  # The script may call `restore` itself later.
+            )
         session.trainable.end_setup()
         self.start: int = self.restored.step if self.restored else 0
         self._state = self.restored.state if self.restored else state
@@ -240,6 +242,7 @@ class Loop:
                 "ckpt.loop again, which restores the newest checkpoint"
             )
         schedule = self._parts.schedule
+        self._job.begin_steps()
         if self._saves:
             schedule.listener.take_ctrl_c()
             self._parts.closer.left_step.follow(self._note_if_left)
@@ -397,7 +400,7 @@ class Loop:
             self._save_last()
             self._report_finish()
             return
-        action = self._job.after_step(step, may_accumulate=True)
+        action = self._job.after_step(step)
         if action is Action.SAVE_AND_STOP:
             self._save_last()
             self._job.stop(step)

@@ -393,7 +393,7 @@ class Run:
     def close(self, error: BaseException | None) -> None:
         """Waits for the durable tiers, unless `error` ends the job."""
         self._forget()
-        is_clean = decisions.is_success(error)
+        is_clean = _abort.is_success(error)
         loaded = _loaded.get(self._folder or "", _NOTHING)
         if is_clean and not self._has_trained and loaded != _NOTHING:
             self._session.status.untrained(loaded)

@@ -13,7 +13,6 @@ from tierkeep._run._policy import Policy
 from tierkeep._run._saves import Saves
 from tierkeep._run._session import Session
 from tierkeep._state._script import Script
-from tierkeep._state.torch._gradients import Gradients
 from tierkeep._tierkeep import Found
 
 
@@ -38,7 +37,6 @@ class Facts:
     saves: Saves
     kept: KeptSteps
     script: Script
-    gradients: Gradients
     init_from: str | None
     framework: Framework | None = None
     #: A framework has packed the state, so it does not show which objects it comes from.

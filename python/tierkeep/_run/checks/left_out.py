@@ -1,7 +1,7 @@
 """Warns once about progress that a script's saves leave out.
 
 A script may put a copy into its state, the dict that `state_dict()` returned before the training,
-which does not follow the optimizer. Or it may save while gradients wait (`torch/_gradients.py`).
+which does not follow the optimizer.
 
 # Invariants
 
@@ -109,7 +109,6 @@ class LeftOut(Check):
                 ", ".join(sorted(map(repr, missing))),
             )
             self._names = set()
-        self.facts.gradients.note_save(step)
 
 
 def _identity(copy: dict[str, Any]) -> Any:

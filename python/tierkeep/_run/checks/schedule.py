@@ -36,13 +36,8 @@ class Steps(Check):
                 advice = 'use busy="wait", or save it with a tag'
         elif end.attempted_step == end.step:
             return  # The save has failed, and its error was reported.
-        elif policy.auto:
-            why = "no save was due at the last step"
-        elif not end.step_calls:
+        elif not (policy.auto or end.step_calls):
             why, advice = "no save was due", "end the training at a step that `every` divides"
-        elif newest is None:
-            why = f"step() was called {end.step_calls} times and saved nothing"
-            why += f": every={policy.every}"
         else:
             why = "no save was due at the last step"
         if session.advisor.way_in is _advice.WayIn.ATTACHED:

@@ -122,6 +122,10 @@ class Expanded:
             parent[key] = self._container(live, keys, depth, in_module=in_module)
         elif _tree.is_object(live) and not _tree.is_tensor(live):
             parent[key] = self._object(live, keys, depth)
+        elif issubclass(kind, tuple) and hasattr(kind, name := _markers.GRADIENTS):
+            fields = {name: getattr(live, name)}
+            self._expand(fields, name, (*keys, name), depth + 1, in_module=True)
+            parent[key] = live._replace(**fields)
         else:
             self._leave(live, keys)
 

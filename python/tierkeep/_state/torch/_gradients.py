@@ -1,91 +1,67 @@
-"""`Gradients`: finds the gradients that no optimizer has used yet. A checkpoint has none.
+"""`Gradients`: finds the gradients that a checkpoint needs. `_restore/_gradients.py` loads them.
 
 # Invariants
 
-- An optimizer's step costs a look at one of its gradients.
-- Nothing waits for a device if all optimizers have stepped in the script's last step, except for a
-  few times in a run.
-- Nothing here keeps a tensor alive.
+- A gradient is left out only if an optimizer has used it in the newest step, and it is unchanged
+  since. An update that calls no hook, such as the replay of a CUDA graph, therefore costs bytes.
+- Gradients are read only if they were changed in place after that update, to see if they are zero.
+- Nothing here keeps a tensor alive, or refers weakly to a DTensor (see `_tensors.local`).
 """
 
 from __future__ import annotations
 
 import itertools
-import logging
 import sys
 import weakref
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from tierkeep._base._changes import Changes
-from tierkeep._state._types import is_module
+from tierkeep._state import _tree
+from tierkeep._state._paths import Keys, place
+from tierkeep._state._types import is_copy, is_module
 from tierkeep._state._variables import attributes
-from tierkeep._state.torch import _optimizers, _tensors
+from tierkeep._state.torch import _fsdp2, _optimizers, _reach, _tensors
 from tierkeep._state.torch._hooks import add_hook, uncompiled
+from tierkeep._state.torch._trained import model_of
 
-logger = logging.getLogger("tierkeep")
-
-#: How many saves may read all gradients.
-_READS_MAX = 3
-
-
-class _Seen(NamedTuple):
-    """One gradient at one time. It stands for all those of its optimizer."""
-
-    optimizer: weakref.ref[Any]
-    #: That of its parameter in the optimizer. See `_tensors.local` for why this is no reference.
-    number: int
-    gradient: weakref.ref[Any]
-    version: int
-
-    @classmethod
-    def first(cls, optimizer: Any, start: int = 0, stop: int | None = None) -> _Seen | None:
-        for number, param in enumerate(itertools.islice(_params(optimizer), start, stop), start):
-            if (gradient := param.grad) is not None:
-                own = weakref.ref(_tensors.local(gradient))
-                return cls(weakref.ref(optimizer), number, own, gradient._version)
-        return None
-
-    def now(self) -> _Seen | None:
-        return self.first(self.optimizer(), self.number, self.number + 1)
-
-    def is_same_tensor(self, other: _Seen | None) -> bool:
-        return other is not None and self.gradient() is other.gradient()
-
-    def is_unchanged(self) -> bool:
-        now = self.now()
-        return now is not None and self.is_same_tensor(now) and now.version == self.version
+#: What a checkpoint has of one parameter's gradient (core/FORMAT.md).
+Entry = dict[str, Any]
 
 
-class _Update(NamedTuple):
-    """The newest step of an optimizer."""
+class Named(NamedTuple):
+    """A parameter with its path in the state."""
 
-    optimizer: weakref.ref[Any]
-    round: int
-    used: _Seen | None
+    keys: Keys
+    param: Any
+    #: FSDP2's object for it, or None.
+    managed: Any
 
 
 class Gradients:
-    """A *round* lasts from one step of the script to its next."""
+    """Follows the updates of one Checkpointer's script."""
 
     def __init__(self, changes: Changes) -> None:
         self._changes = changes
-        self._optimizers: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        self._modules: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        #: Of all optimizers in the process, because a wrapper may only step its inner one.
-        self._newest: dict[int, _Update] = {}
-        #: By optimizer: the newest saved step that had an unused gradient, and that gradient.
-        self._unsaved: dict[int, tuple[int, _Seen]] = {}
-        self._round = self._reads = self._updates = 0
-        self._is_hooked = self._has_warned = False
+        #: More of the state, which this rank trains and another one saves.
+        self.shared: Any = None
+        self._modules: weakref.WeakValueDictionary[Keys, Any] = weakref.WeakValueDictionary()
+        self._optimizers: weakref.WeakValueDictionary[Keys, Any] = weakref.WeakValueDictionary()
+        self._sharded: list[weakref.ref[Any]] = []
+        #: The ids of the optimizers' parameters, and the layers that have other parameters.
+        self._trained: set[int] = set()
+        self._other_layers: list[weakref.ref[Any]] = []
+        #: By the id of a parameter, its gradient at the update: in the newest step, and since.
+        self._used: dict[int, tuple[weakref.ref[Any], int] | None] = {}
+        self._used_since: dict[int, tuple[weakref.ref[Any], int] | None] = {}
+        self._updates = 0
+        self._is_hooked = False
+        self._add_hook()
 
-    def watch(self, objects: Iterable[Any]) -> None:
-        """Called with the objects in the state that the training begins with."""
-        for live in objects:
-            self._optimizers.update((id(one), one) for one in _optimizers.held_by(live))
-            held = (live, *attributes(live).values())
-            self._modules.update((id(one), one) for one in held if is_module(one))
-        if not self._optimizers or self._is_hooked:
+    def _add_hook(self) -> None:
+        """For all optimizers in the process, because a wrapper may only step its inner one."""
+        module = sys.modules.get("torch.optim.optimizer")
+        if module is None or self._is_hooked:
             return
         self._is_hooked, known = True, weakref.ref(self)
 
@@ -93,102 +69,126 @@ class Gradients:
             if (gradients := known()) is not None:
                 gradients.note_update(optimizer)
 
-        register = sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook
-        add_hook(self._changes, register, uncompiled(note))
+        add_hook(self._changes, module.register_optimizer_step_post_hook, uncompiled(note))
 
-    @property
-    def modules(self) -> list[Any]:
-        """The modules of the state."""
-        return list(self._modules.values())
+    def watch(self, state: Any) -> None:
+        """Call it with the state that training begins with, and if its objects have changed."""
+        self._add_hook()
+        self._modules.clear()
+        self._optimizers.clear()
+        for part in (self.shared, state) if self._is_hooked else ():
+            for keys, live in _tree.leaves(part, tensors=False, is_leaf=is_copy):
+                held = () if is_copy(live) else enumerate(_optimizers.held_by(live))
+                self._optimizers.update(((*keys, number), one) for number, one in held)
+                if is_module(module := model_of(live)):
+                    self._modules[keys] = module
+                    continue
+                members = attributes(live).items()
+                self._modules.update(((*keys, k), one) for k, one in members if is_module(one))
+        layers = {id(one): one for top in self._modules.values() for one in top.modules()}.values()
+        self._trained = {id(param) for one in self.optimizers for param in _params(one)}
+        self._sharded = list(map(weakref.ref, filter(_fsdp2.is_sharded, layers)))
+        self._other_layers = [weakref.ref(one) for one in layers if self._others_of(one)]
 
     @property
     def optimizers(self) -> list[Any]:
         """The optimizers of the state."""
-        return list(self._optimizers.values())
+        return list({id(one): one for one in self._optimizers.values()}.values())
+
+    @property
+    def sharded(self) -> list[Any]:
+        """The modules of FSDP2, in the same order on all ranks."""
+        return [module for ref in self._sharded if (module := ref()) is not None]
 
     def updates(self) -> int:
         """How often the state's optimizers have stepped."""
         return self._updates
 
-    def end_round(self) -> None:
-        self._round += 1
-
     def note_update(self, optimizer: Any) -> None:
-        key = id(optimizer)
-        self._updates += key in self._optimizers
-        if key not in self._newest:
-            self._newest = {id(one): update for one, update in self._live_updates()}
-        used = _Seen.first(optimizer)
-        self._newest[key] = _Update(weakref.ref(optimizer), self._round, used)
-        step, unsaved = self._unsaved.pop(key, (0, None))
-        if unsaved is not None and unsaved.is_same_tensor(unsaved.now()):
-            self._has_warned, self._unsaved = True, {}
-            logger.warning(
-                "step %d was saved between a backward pass and optimizer.step(): a checkpoint has "
-                "no gradients, so a job that resumes from it loses those. Save right after "
-                "optimizer.step()",
-                step,
-            )
+        self._updates += any(optimizer is one for one in self._optimizers.values())
+        self.note_used(itertools.chain(_params(optimizer), self._other_params()))
 
-    def _live_updates(self) -> list[tuple[Any, _Update]]:
-        pairs = ((update.optimizer(), update) for update in list(self._newest.values()))
-        return [pair for pair in pairs if pair[0] is not None]
+    def note_used(self, params: Iterable[Any]) -> None:
+        """No checkpoint needs the gradients that these parameters have now."""
+        used = self._used_since
+        for param in params:
+            if (gradient := param.grad) is None:
+                used[id(param)] = None
+            else:
+                used[id(param)] = weakref.ref(_tensors.local(gradient)), _version(gradient)
 
-    def waiting(self, ignored: Collection[int] = ()) -> set[int]:
-        """The ids of the optimizers and modules with gradients that wait for an update.
+    def end_step(self) -> None:
+        """Training has reached a new step."""
+        self._used, self._used_since = self._used_since, {}
 
-        An optimizer that has stepped in the last round has none, because the backward pass for
-        another one may leave gradients at its parameters. Modules count if no optimizer has
-        stepped: an optimizer may get its gradients only at the update, as with master weights.
+    def _others_of(self, layer: Any) -> list[Any]:
+        params = attributes(layer).get("_parameters", {}).items()
+        return [one for _, one in params if one is not None and id(one) not in self._trained]
+
+    def _other_params(self) -> Iterator[Any]:
+        """Those that no optimizer has, such as the model's beside master weights."""
+        return (param for ref in self._other_layers for param in self._others_of(ref()))
+
+    def changed(self) -> tuple[list[Any], list[Any]]:
+        """The parameters whose gradients no update has used as they are. The second list has those
+        whose gradients were changed in place after the update.
         """
-        updates = self._live_updates()
-        stepped = {id(one) for one, update in updates if update.round >= self._round - 1}
-        others = {key: one for key, one in self._optimizers.items() if key not in stepped}
-        if not others:
-            return set()
-        settled = {
-            id(param)
-            for one, update in updates
-            if id(one) in stepped or (update.used is not None and update.used.is_unchanged())
-            for param in _params(one)
+        used = self._used | self._used_since
+        trained = [list(_params(one)) for one in self.optimizers]
+        others = list(self._other_params())
+        new, edited = [], []
+        # Any optimizer that has not stepped may yet get these gradients.
+        if not all(any(id(param) in used for param in params) for params in trained if params):
+            new, others = [param for param in others if param.grad is not None], []
+        for param in itertools.chain(others, *trained):
+            if (gradient := param.grad) is None:
+                continue
+            seen = used.get(id(param))
+            if seen is None or seen[0]() is not _tensors.local(gradient):
+                new.append(param)
+            elif seen[1] != _version(gradient):
+                edited.append(param)
+        return list(filter(_has_memory, new)), list(filter(_has_memory, edited))
+
+    def are_pending(self) -> bool:
+        """Whether a backward pass may have followed the last update."""
+        return any(self.changed()) or bool(_fsdp2.unreduced(self.sharded))
+
+    def named(self) -> dict[str, Named]:
+        """The parameters under all their names. Those in modules come first."""
+        managed = _fsdp2.managed(self.sharded)
+        of_modules = _reach.named_params(dict(self._modules)).items()
+        found = {name: (one.keys, one.value) for name, one in of_modules}
+        for keys, optimizer in self._optimizers.items():
+            found |= {place((*keys, n)): (keys, one) for n, one in enumerate(_params(optimizer))}
+        return {
+            name: Named(keys, getattr(one := managed.get(id(param)), "sharded_param", param), one)
+            for name, (keys, param) in found.items()
         }
 
-        def have_gradients(params: Iterable[Any]) -> bool:
-            unused = (param.grad for param in params if id(param) not in settled)
-            return any(_has_values(one) for one in unused if one is not None)
-
-        found = {key for key, one in others.items() if have_gradients(_params(one))}
-        if stepped or found.difference(ignored):
-            return found
-        settled.update(id(param) for one in others.values() for param in _params(one))
-        return found | {
-            key
-            for key, one in self._modules.items()
-            if have_gradients(one.parameters()) or any(map(_has_unreduced, one.modules()))
-        }
-
-    def note_save(self, step: int) -> None:
-        """Warns later, if an optimizer uses a gradient that this checkpoint lacks. A script drops
-        those of a step that a `GradScaler` has skipped, so they are no loss.
-        """
-        for key, optimizer in () if self._has_warned else self._optimizers.items():
-            used = self._newest[key].used if key in self._newest else None
-            if used is not None and used.is_unchanged():
+    def to_save(self) -> dict[str, Entry] | None:
+        """None if a checkpoint needs no gradient."""
+        (new, edited), unreduced = self.changed(), _fsdp2.unreduced(self.sharded)
+        if not (new or edited or unreduced):
+            return None
+        # For all of them together, because one rank's part of a single gradient may well be zero.
+        has_values = not _are_zero(param.grad for param in edited)
+        stored = set(map(id, new + edited if has_values else new))
+        changed, entries, seen = stored.union(map(id, edited)), {}, set()
+        for name, (_, param, _) in self.named().items():
+            if (key := id(param)) in seen:
                 continue
-            now = _Seen.first(optimizer) if used is None else used.now()
-            if now is None:
-                continue
-            is_new_tensor = used is not None and not used.is_same_tensor(now)
-            if is_new_tensor or self._will_be_used(optimizer):
-                self._unsaved[key] = (step, now)
-
-    def _will_be_used(self, optimizer: Any) -> bool:
-        """For a script that may clear its gradients in place, which an update cannot notice."""
-        if len(self._optimizers) > 1 or self._reads >= _READS_MAX:
-            return False
-        self._reads += 1
-        gradients = [one.grad for one in _params(optimizer) if one.grad is not None]
-        return any(map(_has_values, gradients)) and all(map(_is_finite, gradients))
+            seen.add(key)
+            entry = _form(param.grad) if key in changed else {}
+            if key in stored:
+                is_like_param = _placements(param.grad) == _placements(param) != ()
+                entry |= {"sharded": param.grad} if is_like_param else _of_rank(param.grad)
+            if key in unreduced:
+                own = unreduced[key]
+                entry |= {"is_lost": True} if own is None else _form(own) | entry | _of_rank(own)
+            if entry or param.requires_grad:
+                entries[name] = entry
+        return entries
 
 
 def _params(optimizer: Any) -> Iterator[Any]:
@@ -196,34 +196,40 @@ def _params(optimizer: Any) -> Iterator[Any]:
     return (one for group in groups for one in group.get("params", ()) if hasattr(one, "grad"))
 
 
-def _local(gradient: Any) -> Any:
-    """The values that this rank can read without the others; None if there are none."""
-    local = _tensors.local(gradient)
-    if local.is_sparse:
-        return local.coalesce().values()
-    is_dense = local.layout == sys.modules["torch"].strided
-    return local if is_dense and not local.is_meta and not _tensors.lacks_storage(local) else None
+def _has_memory(param: Any) -> bool:
+    """A script may free the storage of a gradient that it has used."""
+    local = _tensors.local(param.grad)
+    return not (local.is_meta or _tensors.lacks_storage(local))
 
 
-def _has_values(gradient: Any) -> bool:
-    """`zero_grad(set_to_none=False)` leaves zeros."""
-    local = _local(gradient)
-    return local is not None and bool(local.any())
+def _version(gradient: Any) -> int:
+    """FSDP2 adds to the shard of a DTensor, and `zero_grad` writes to the DTensor itself."""
+    version: int = gradient._version + _tensors.local(gradient)._version
+    return version
 
 
-def _is_finite(gradient: Any) -> bool:
-    local = _local(gradient)
-    return local is None or bool(local.isfinite().all())
+def _placements(tensor: Any) -> tuple[Any, ...]:
+    return tuple(getattr(tensor, "placements", ()))
 
 
-def _has_unreduced(module: Any) -> bool:
-    """FSDP2 keeps the gradients out of sight after `set_requires_gradient_sync(False)`."""
-    get_state = getattr(type(module), "_get_fsdp_state", None)
-    found = attributes(get_state(module)) if get_state else {}
-    groups = found.get("_fsdp_param_groups") or [found.get("_fsdp_param_group")]
-    return any(
-        attributes(param).get("unsharded_accumulated_grad") is not None
-        or getattr(attributes(param).get("_unsharded_param"), "grad", None) is not None
-        for group in groups
-        for param in attributes(group).get("fsdp_params", ())
-    )
+def _form(gradient: Any) -> Entry:
+    return {"shape": list(gradient.shape), "dtype": str(gradient.dtype).removeprefix("torch.")}
+
+
+def _of_rank(gradient: Any) -> Entry:
+    """For a gradient that the ranks may have yet to reduce."""
+    if not (placements := _placements(gradient)):
+        return {"local": gradient.detach()}
+    partial = [getattr(one, "reduce_op", None) for one in placements]
+    return {"local": _tensors.local(gradient).detach(), "partial": partial}
+
+
+def _are_zero(gradients: Iterable[Any]) -> bool:
+    """`zero_grad(set_to_none=False)` leaves zeros. This waits once for each device."""
+    torch, bounds = sys.modules["torch"], dict[Any, list[Any]]()
+    for local in map(_tensors.local, gradients):
+        if local.layout != torch.strided or local.is_complex():
+            return False
+        if local.numel():
+            bounds.setdefault(local.device, []).extend(local.detach().aminmax())
+    return not any(torch.stack(some).any() for some in bounds.values())

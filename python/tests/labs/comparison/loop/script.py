@@ -1,5 +1,7 @@
 """One rank of one start. It prints a line of JSON for each thing that the verdict compares."""
 
+import contextlib
+import copy
 import json
 import logging
 import os
@@ -16,6 +18,8 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.utils import prune
+from torch.optim.adamw import adamw
+from torch.utils.data import DataLoader
 
 from comparison.loop.endless import generator_of
 from comparison.loop.sources import Source, plain_steps, seed_all, source_of, steps_of
@@ -56,45 +60,86 @@ class TorchJob:
         create = Outer if plan.optimizer == "inner" else torch.optim.AdamW
         self.optimizer = create(trained, lr=0.05)
         self.scheduler = torch.optim.lr_scheduler.StepLR(self.optimizer, 2, 0.9)
+        self.scaler = torch.amp.GradScaler("cpu", 2.0**127, enabled=plan.optimizer == "scaled")
+        if plan.optimizer == "captured":  # The warm-up creates what the graph writes to.
+            self.model(torch.ones(2, 1)).sum().backward()
+            self.optimizer.step()
+            self.model.zero_grad(set_to_none=False)
 
     def state(self, data, is_plain):
         # `training_state` takes only an optimizer whose parameters are those of the model.
+        others = {"scheduler": self.scheduler, "scaler": self.scaler, "data": data}
         if self.plan.training_state and not is_plain and not self.masters:
             from tierkeep.torch import training_state
 
-            return training_state(self.model, self.optimizer, scheduler=self.scheduler, data=data)
-        return {"model": self.model, "optim": self.optimizer, "sched": self.scheduler, "data": data}
+            return training_state(self.model, self.optimizer, **others)
+        return {"model": self.model, "optim": self.optimizer, **others}
+
+    def begin(self):
+        """What the script does between `ckpt.loop` and its `for`."""
+        self.model.zero_grad(self.plan.to_none and self.plan.optimizer != "captured")
 
     def train(self, state, batches, step):
         plan = self.plan
+        is_captured, updates = plan.optimizer == "captured", step % plan.period == 0
         if plan.clears_first and (step - 1) % plan.period == 0:
-            self.model.zero_grad()
+            self.clear()
         if plan.trainer == "FSDP2":
-            self.model.set_requires_gradient_sync(step % plan.period == 0)
+            self.model.set_requires_gradient_sync(updates or not plan.no_sync)
+        is_local = plan.trainer == "DDP" and plan.no_sync and not updates
         for batch in batches:
             x = torch.cat([batch, -batch - 1]).float()[:, None]
-            loss = (self.model(x) - x.sin()).square().mean()
-            loss.backward()
-        if step % plan.period == 0:
-            self.update()
+            with self.model.no_sync() if is_local else contextlib.nullcontext():
+                loss = (self.model(x) - x.sin()).square().mean()
+                self.replay_backward(loss) if is_captured else self.scaler.scale(loss).backward()
+        if updates:
+            self.replay_update() if is_captured else self.update()
+            if not plan.clears_first:
+                self.clear()
+            self.scheduler.step()
         if (step, plan.change) == (plan.change_step, "unfreeze"):
             self.layers[0].requires_grad_(True)
         if (step, plan.change) == (plan.change_step, "prune"):
             prune.l1_unstructured(self.layers[-1], "weight", 0.5)
         return state, loss.item()
 
+    def clear(self):
+        if self.plan.optimizer != "captured":
+            self.model.zero_grad(self.plan.to_none)
+            return
+        for param in self.params:
+            param.grad.data.zero_()
+
     def update(self):
         for master, param in self.masters:
             master.grad = None if param.grad is None else param.grad.double()
-        self.optimizer.step()
+        self.scaler.step(self.optimizer)
+        self.scaler.update()
         for master, param in self.masters:
             param.data.copy_(master)
-        if not self.plan.clears_first:
-            self.model.zero_grad()
-        self.scheduler.step()
+
+    def replay_backward(self, loss):
+        """Like a CUDA graph, this and the next method call no hook, and count no write."""
+        for param, part in zip(self.params, torch.autograd.grad(loss, self.params), strict=True):
+            param.grad.data.add_(part)
+
+    def replay_update(self):
+        state, rate = self.optimizer.state, self.optimizer.param_groups[0]["lr"]
+        first, second, steps = (
+            [state[one][name] for one in self.params] for name in ("exp_avg", "exp_avg_sq", "step")
+        )
+        params, gradients = [p.data for p in self.params], [p.grad.data for p in self.params]
+        settings = {"beta1": 0.9, "beta2": 0.999, "weight_decay": 0.01, "eps": 1e-8, "lr": rate}
+        adamw(
+            params, gradients, first, second, [], steps, amsgrad=False, maximize=False, **settings
+        )
 
     def weights(self, state):
-        tensors = [tensor for _, tensor in sorted(self.model.state_dict().items())]
+        tensors = self.model.state_dict()
+        # Each launch of DDP begins by sending rank 0's statistics, which `no_sync` would put off.
+        if self.plan.trainer == "DDP" and self.plan.no_sync and dist.get_rank():
+            tensors = dict(self.model.named_parameters())
+        tensors = [tensor for _, tensor in sorted(tensors.items())]
         return [getattr(one, "to_local", one.detach)().tolist() for one in tensors]
 
 
@@ -118,6 +163,9 @@ class JaxJob:
 
     def state(self, data, is_plain):
         return TrainState(*self.first, data)
+
+    def begin(self):
+        pass
 
     def train(self, state, batches, step):
         weights, key, loss = self.update(*state[:2], torch.cat(batches).mean().item())
@@ -144,14 +192,21 @@ def interrupts(interruption, rank, step, place):
 
 
 def train(job, plan, rank, loop, steps):
+    held_out = DataLoader(range(6), 2, shuffle=True)
+    job.begin()
     for step, epoch, batches in steps:
         if interrupts(plan.interruption, rank, step, "before"):
             return
         loop.state, loss = job.train(loop.state, batches, step)
+        if plan.second_loader and step % 2 == 0:
+            batches = [
+                *batches,
+                *(held_out if plan.second_loader == "kept" else copy.copy(held_out)),
+            ]
         record("step", step, epoch, loss, [batch.tolist() for batch in batches])
         if interrupts(plan.interruption, rank, step, "after"):
             return
-        if plan.evaluates and step % 3 == step % plan.period == 0 and not plan.is_plain:
+        if plan.evaluates and step % 3 == 0 and not plan.is_plain:
             loop.report(loss=loss)
         if step == plan.finish and not plan.is_plain:
             loop.finish()

@@ -64,12 +64,20 @@ def plan_of(seed):
     plan |= _training_of(choose, trainer)
     # The seed of a generator such as `while True: yield from loader`, which is then the data.
     plan["generator"] = choose.choice((None, None, None, choose.randrange(1000)))
+    plan["second_loader"] = choose.choice((None, "kept", "new"))
+    plan |= {name: choose.choice((False, True)) for name in ("to_none", "no_sync")}
+    if plan["optimizer"] == "captured":  # A graph cannot follow a change of the model.
+        plan["change"] = None
     return plan
 
 
 def _training_of(choose, trainer):
     """`period` is the number of steps over which the script itself accumulates gradients."""
-    optimizers = {"JAX": [], "FSDP2": ["inner"]}.get(trainer, ["inner", "masters"])
+    optimizers = {
+        "one process": ["inner", "masters", "scaled", "captured", "captured"],
+        "DDP": ["inner", "masters"],
+        "FSDP2": ["inner"],
+    }.get(trainer, [])
     changes = {"one process": ["prune", "unfreeze"], "DDP": ["prune"]}.get(trainer, [])
     return {
         "period": 1 if trainer == "JAX" else choose.choice((1, 1, 3, 4)),
@@ -119,7 +127,7 @@ def check(plan):
                 _check_steps(rank, plain, safe)
                 _check_warnings(plan, rank, how)
             if how in STOPS and len(ranks) == 1:
-                last = min(_update_at(plan, interruption["step"]), plan["finish"] or plan["total"])
+                last = min(interruption["step"], plan["finish"] or plan["total"])
                 assert ranks[0].all("step")[-1][0] == last, f"it has not stopped at step {last}"
             safe = _saved(plan, ranks[0], how, interruption)
             if how in STOPS and interruption["wipes"]:
@@ -127,7 +135,7 @@ def check(plan):
             if not ranks[0].all("step") and how is None:
                 break
         rows = expected[0].all("step")
-        evaluated = [row for row in rows if row[0] % 3 == row[0] % plan["period"] == 0]
+        evaluated = [row for row in rows if row[0] % 3 == 0]
         if plan["evaluates"] and evaluated:
             best = min(evaluated, key=lambda row: row[2])[0]
             kept = [info.step for info in tierkeep.steps(f"{root}/run") if info.complete]
@@ -161,9 +169,7 @@ def _check_warnings(plan, rank, how):
     if rank.all("is_like_queue") == [[True]]:
         true += ["unless its source keeps the position"]
     if how == "break":
-        true += [r"call loop\.finish"]
-    if how == "break" or plan["period"] == 4:  # The first evaluation is then at step 12.
-        true += ["keep_best has had no effect"]
+        true += [r"call loop\.finish", "keep_best has had no effect"]
     assert all(re.search("|".join(true), text) for text in texts), texts
 
 
@@ -175,10 +181,5 @@ def _saved(plan, rank, how, interruption):
         return max([start, *trained])
     if plan["every"] == "auto":
         return start
-    due = (_update_at(plan, step) for step in trained if step % plan["every"] == 0)
+    due = (step for step in trained if step % plan["every"] == 0)
     return max([start, *(step for step in due if step < interruption["step"])])
-
-
-def _update_at(plan, step):
-    """The first step from `step` on in which the optimizer steps."""
-    return step + -step % plan["period"]
