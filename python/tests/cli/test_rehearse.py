@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import runpy
 import signal
 import subprocess
 import sys
@@ -20,7 +19,6 @@ from rehearsals import JAX, NOISY, NUMPY, TORCH, changed, files, python, rehears
 from repository import ROOT
 
 import tierkeep
-from tierkeep._cli.rehearse import source
 
 EXAMPLES = ROOT / "examples"
 TORCHRUN = ["--", Path(sys.executable).with_name("torchrun"), "--standalone", "--nproc-per-node=2"]
@@ -91,9 +89,7 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
         long(("-= velocity", "-= time.time_ns() % 999983"), "nondeterministic", "each other"),
         long((RESUME, "1"), "not_resumed", "found.step"),
         long((', "generator": generator', ""), "incomplete", "generator `generator`"),
-        long(
-            (SAVE, f"epoch = step - (found.step if found else 0); {SAVE}"), "incomplete", "epochs"
-        ),
+        long((SAVE, f"epoch = step - (found.step if found else 0); {SAVE}"), "exact", "epochs"),
         long(
             (
                 *("default_rng()", "default_rng(0)"),
@@ -103,7 +99,6 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
             "incomplete",
             "ahead must be in the state: `x`",
         ),
-        long((SAVE, f"epoch = step // 100; {SAVE}"), "unproven", "first epoch"),
         long((SAVE, f"epoch = step // 30; {SAVE}"), "exact", "from step 40"),
         long((RESUME, "found.step if found else 0"), "incomplete", "runs twice"),
         long(("ckpt.restore(state)", "None"), "not_resumed", "no restore"),
@@ -119,20 +114,17 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
             )
             for change, *rest in [
                 ("rate /= 1 + (step == 2)", "incomplete", "variable `rate`"),
-                ("rate /= 1 + (step == 99)", "unproven", "--ignore rate"),
+                ("rate /= 1 + (step == 99)", "exact", "`rate`"),
             ]
         ),
         long(("state = {", "n = 0; state = {", SAVE, f"n += 1; print(n); {SAVE}"), "exact", "`n`"),
-        long(("state = {", "n = 0; state = {", SAVE, f"n += 1; {SAVE}"), "unproven", "--ignore n"),
         long(
             ("state = {", "best = 0; state = {", SAVE, f"best = best or step; {SAVE}"),
-            "unproven",
-            "--ignore best",
+            "exact",
+            "`best`",
         ),
         *(
-            long(
-                ("state = {", f"x = {first}; state = {{", SAVE, f"{use}; {SAVE}"), "unproven", "`x`"
-            )
+            long(("state = {", f"x = {first}; state = {{", SAVE, f"{use}; {SAVE}"), "exact", "`x`")
             for first, use in [
                 ("np.zeros(4)", "x += step == 2"),
                 ("set()", "x.add(step)"),
@@ -146,20 +138,13 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
             "exact",
             "differ at every start: `t`",
         ),
-        long(
-            ("state = {", "n = m = 0; state = {", SAVE, f"n += 1; m += 1; print(n); {SAVE}"),
-            "unproven",
-            "--ignore m",
-        ),
         *(
             long(("state = {", f"{before}\nstate = {{", SAVE, f"{use}; {SAVE}"), *rest)
             for before, use, *rest in [
-                ("x = np.random.rand(2)", "step > 99 and np.save('x', x)", "unproven", "ignore x"),
                 ("x = np.random.rand(2); np.sum(x)", "pass", "exact", "`x`"),
-                ("x = np.inf", "x = x if step < 99 else min(x, 1.0)", "unproven", "ignore x"),
-                (STOPPER, "stop(1 / step) and sys.exit()", "unproven", "ignore stop.best"),
-                (CLOSURE, "weights *= rate()", "unproven", "ignore rate.n"),
-                (CLOSURE, "print(rate())", "exact", "`rate.n`"),
+                ("x = np.inf", "x = x if step < 99 else min(x, 1.0)", "exact", "`x`"),
+                (STOPPER, "stop(1 / step) and sys.exit()", "exact", "`stop.best`"),
+                (CLOSURE, "weights *= rate()", "exact", "`rate.n`"),
                 ("a = b = 0", "a += 1; b += 1; weights += a + b", "incomplete", "variable `b`"),
                 ("x = (n for n in range(999))", "weights += next(x)", "incomplete", "variable `x`"),
             ]
@@ -167,7 +152,7 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
         long(
             ("    for step", "    x = 0\n    for step", SAVE, f"x += 1; weights += x; {SAVE}"),
             "incomplete",
-            "variable `x`",
+            "differ after a resume: `x`",
         ),
         long(
             (SAVE, f"weights[0] *= 1 + 3e-16 * (step == 22 and not found); {SAVE}"),
@@ -189,9 +174,7 @@ def test_verdict(
 ) -> None:
     result = rehearse(tmp_path, ram, *python(changed(NUMPY, *changes)))
     assert result["verdict"] == verdict
-    assert words in str(
-        [result["summary"], result["causes"], result["notes"] * (verdict == "exact")]
-    )
+    assert words in str([result["summary"], result["causes"], result["notes"]])
 
 
 @pytest.mark.slow
@@ -240,48 +223,6 @@ def test_kernels_are_deterministic_if_they_can_be(tmp_path: Path, ram: Path) -> 
     assert rehearse(tmp_path, ram, *python(script, "nothing"))["verdict"] == "exact"
 
 
-@pytest.mark.parametrize(
-    ("body", "role"),
-    [
-        ("x += 1; print(x)", "harmless"),
-        ("x += 1\n if x > 5: speed = measure(); wandb.log(speed)", "harmless"),
-        ("x.append(loss); logger.info(sum(x))", "harmless"),
-        ("if due: x = collect(); save(x)", "harmless"),
-        ("if due: x = 0.1\n train(x)", "looped"),
-        ("if due: x = 0.1\n else: train(x)", "looped"),
-        ("if loss < x: x = loss; print(x)\n else: bad += 1\n if bad > 3: break", "looped"),
-        ("x /= 2; print(x); group['lr'] = x", "looped"),
-        ("train(x); x = fetch()", "looped"),
-        ("x = loss\nif False: save(x)", "looped"),
-        ("pass\nif False: load(x)\nwhile False: x = collect(); save(x)", "harmless"),
-        ("for x, rows in enumerate(data):\n  if x == 9 and dry_run: break", "harmless"),
-        ("x += 1; row = {'x': x}; table.writerow(row.values())", "harmless"),
-        ("x.append(loss)\nif False: np.savetxt('losses', x)", "harmless"),
-        ("if due: x = 1\n else: x = 2\n train(x)", "harmless"),
-        ("with autocast: x = forward()\n x.backward()", "harmless"),
-        ("update()\ndef update():\n global x; x = min(x, loss); save(x)", "looped"),
-        ("x = gradient(weights); weights = weights - x", "harmless"),
-        ("train(x)", "read"),
-        ("pass\nif False: build(x)", None),
-    ],
-)
-def test_role_of_a_variable(body: str, role: str | None, tmp_path: Path) -> None:
-    (tmp_path / "train.py").write_text(f"found = roles('x')\nfor step in ():\n {body}")
-    found = runpy.run_path(str(tmp_path / "train.py"), {"roles": source.roles})["found"]
-    assert [key for key in found if found[key]] == [role] * bool(role)
-
-
-@pytest.mark.parametrize(
-    "change",
-    ["me.x = min(me.x, new); save(me.x)", "me.x[key].lerp_(new, 0.1)", "me.x[key] += new"],
-)
-def test_attribute_that_a_method_updates_counts_as_looped(change: str, tmp_path: Path) -> None:
-    script = f"found = roles(['one.x'])\nclass One:\n def update(me, new): {change}"
-    (tmp_path / "train.py").write_text(script)
-    found = runpy.run_path(str(tmp_path / "train.py"), {"roles": source.roles})["found"]
-    assert found["looped"] == ["one.x"]
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "use", "words"),
@@ -298,7 +239,7 @@ def test_lost_value_without_a_variable_of_its_own_is_named(
     result = rehearse(
         tmp_path, ram, *python(changed(NUMPY, "state = {", before + state, SAVE, use))
     )
-    assert result["verdict"] in ("incomplete", "unproven") and words in str(result["causes"])
+    assert words in str(result["notes" if result["verdict"] == "exact" else "causes"])
 
 
 @pytest.mark.long
@@ -378,7 +319,6 @@ def test_each_tier_is_read_and_the_bucket_is_cleaned(
 
 
 OMISSIONS = {
-    "model": "module `model`",
     "average": "module `average`",
     "optimizer": "optimizer `optimizer`",
     "scheduler": "scheduler `scheduler`",
@@ -400,8 +340,10 @@ OMISSIONS = {
 def test_omission_is_the_only_cause_named(omitted: str, tmp_path: Path, ram: Path) -> None:
     script = JAX if omitted in ("moments", "key") else TORCH
     result = rehearse(tmp_path, ram, *python(script, omitted))
-    assert result["verdict"] == "incomplete"
-    [cause] = result["causes"]
+    # These have no effect on the state in the rehearsed steps.
+    is_hint = omitted in ("average", "scheduler", "scaler")
+    assert result["verdict"] == ("exact" if is_hint else "incomplete")
+    [cause] = result["notes"][:1] if is_hint else result["causes"]
     assert OMISSIONS[omitted] in cause
 
 
@@ -409,20 +351,19 @@ def test_omission_is_the_only_cause_named(omitted: str, tmp_path: Path, ram: Pat
 @pytest.mark.parametrize(
     ("changes", "verdict", "words"),
     [
-        ((), "exact", "from step 24"),
+        ((), "exact", "from step 20"),
         (('"optimizer": optimizer', ""), "incomplete", "optimizer `optimizer`"),
-        (("every=1000", "every=100"), "exact", "from step"),
-        (("every=1000", "every=1", "ckpt.step", "ckpt.save"), "incomplete", "gradients"),
-        (("every=1000", "every=100", "ckpt.step", "ckpt.save"), "incomplete", "gradients"),
+        (("every=1000", "every=1"), "exact", "from step 8"),
+        (("every=1000", "every=100", "ckpt.step", "ckpt.save"), "exact", "from step 20"),
         (
             ('"optimizer": optimizer', "", "every=1000", "every=1", "step % 8 == 0", "step > 5"),
             "incomplete",
             "optimizer `optimizer`",
         ),
-        (("state = {", "d = torch.optim.Adam(model.parameters()); state = {"), "unproven", "`d`"),
+        (("state = {", "d = torch.optim.Adam(model.parameters()); state = {"), "exact", "`d`"),
         (
             ("state = {", "mean = torch.optim.swa_utils.AveragedModel(model); state = {"),
-            "unproven",
+            "exact",
             "`mean`",
         ),
     ],
@@ -432,18 +373,14 @@ def test_steps_without_an_update_hide_nothing(
 ) -> None:
     result = rehearse(tmp_path, ram, *python(changed(rehearsals.ACCUMULATING, *changes)))
     assert result["verdict"] == verdict
-    assert words in str([result["summary"], result["causes"]])
+    assert words in str([result["summary"], result["causes"], result["notes"]])
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("every", "advice"), [(100, ["--at 100"]), (1000, [])])
-def test_step_at_an_update_names_a_save_between_updates(
-    every: int, advice: list[str], tmp_path: Path, ram: Path
-) -> None:
-    script = changed(rehearsals.ACCUMULATING, "1000", str(every), "ckpt.step", "ckpt.save")
-    result = rehearse(tmp_path, ram, "--at=16", *python(script))
-    assert result["verdict"] == "exact"
-    assert re.findall(r"--at \d+", str(result["notes"])) == advice
+def test_variable_with_the_parameter_groups_fails_no_script(tmp_path: Path, ram: Path) -> None:
+    groups = "AdamW(groups := [{'params': list(model.parameters())}], lr"
+    script = changed(TORCH, "AdamW(model.parameters(), lr", groups, "1000", "5, 0.9")
+    assert rehearse(tmp_path, ram, *python(script, "nothing"))["verdict"] == "exact"
 
 
 @pytest.mark.long

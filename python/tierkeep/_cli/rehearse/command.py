@@ -153,14 +153,7 @@ class _Rehearsal:
         if end and result.verdict != "incomplete" and any(one.steps[-1] > end for one in starts):
             summary = f"training ends at step {end}, but goes on after a resume"
             why = "the loop's end depends on a value that is not restored, or ignores found.step"
-            return Verdict("incomplete", summary, [why, *result.causes])
-        between = [event["save"] for event in first.events("accumulation")]
-        if result.passes and between and between[-1]:
-            result.notes.append(
-                f"step {checkpoint} directly follows an optimizer step, so it cannot show whether "
-                "a resume loses accumulated gradients. The script also saves between two "
-                f"optimizer steps: pass --at {between[-1]} to test that"
-            )
+            return Verdict("incomplete", summary, [why, *result.causes], notes=result.notes)
         epoch = first.events("window")[0]["epoch"]
         if result.passes and epoch and checkpoint // epoch == (keys[-1][0] - 1) // epoch:
             result.notes.append(

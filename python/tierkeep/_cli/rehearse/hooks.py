@@ -12,7 +12,6 @@ import functools
 import inspect
 import math
 import os
-import statistics
 import sys
 import threading
 import time
@@ -94,10 +93,6 @@ class _Updates:
     def __init__(self) -> None:
         #: The last step with an update, and the step before the current one.
         self.newest = self.before = self._step = 0
-        #: For each update, the distance to the one before; 1 if no step was offered between them.
-        self._periods: list[int] = []
-        #: The offered steps without an update, from the first update on.
-        self._between: list[int] = []
         self._is_watching = self._has_stepped = False
 
     def note(self, step: int) -> None:
@@ -110,10 +105,7 @@ class _Updates:
             # The hook has missed the steps so far. If they are many, one of them was an update.
             self._is_watching, self._has_stepped = True, step >= _FIRST_STEP
         if self._has_stepped or not self._is_watching:
-            self._periods.append(1 if self.newest == self._step else step - self.newest)
             self.newest = step
-        elif self.newest:
-            self._between.append(step)
         self.before, self._step, self._has_stepped = self._step, step, False
 
     def _hook(self, *_: Any) -> None:
@@ -121,19 +113,6 @@ class _Updates:
 
     def has_passed(self, multiple: int) -> bool:
         return self._step // multiple > self.before // multiple
-
-    def save_between(self, every: int, epoch: int) -> int | None:
-        """A step at which the script saves between two updates, if there is one."""
-        # The usual period, because a gradient scaler or the end of an epoch changes single ones.
-        period = statistics.mode(reversed(self._periods)) if self._periods else 1
-        if period == 1:
-            return None
-        steps = [step for step in self._between if step % every == 0]
-        # Many scripts also update at the end of each epoch, so those saves cannot be predicted.
-        if not epoch or every % epoch:
-            coming = (self._step // every + 1) * every
-            steps += (step for step in (coming, coming + every) if (step - self.newest) % period)
-        return min(steps, default=None)
 
 
 class _Process:
@@ -149,8 +128,6 @@ class _Process:
         self._checkpoint: int | None = None
         self._last: int | None = None
         self._updates = _Updates()
-        #: Whether the checkpoint directly follows an update, so that it has no gradients to lose.
-        self._is_at_update = False
         #: The script's epoch counters at its first step, if no loader shows an epoch's length.
         self._counters: dict[str, str] = {}
         #: By run: the save of the checkpoint, and the newest reported step.
@@ -170,14 +147,11 @@ class _Process:
                 return save() if self.has_pointers else None
             checkpoint = self._checkpoint = self._checkpoint or step
             if step == checkpoint and (self.has_pointers or run not in self._saves):
-                self._is_at_update = self._updates.newest == step
                 self._report(ckpt, run, step, state)
                 self._saves[run] = save()
                 report("stored", step=self._saves[run].step)
                 return self._saves[run]
             last, runs = self._last_step(step, checkpoint, window), list(self._saves)
-            if self._is_at_update:
-                report("accumulation", save=self._updates.save_between(self.every, window["epoch"]))
         if run in runs and step > checkpoint:
             is_past = last <= self._reported.get(run, 0) < step
             if not is_past:
@@ -187,17 +161,13 @@ class _Process:
         return None
 
     def _is_checkpoint(self, step: int, window: dict[str, int]) -> bool:
-        """Only after an update does an optimizer have a state that a resume could lose. The
-        checkpoint lies between two updates if, and only if, some of the script's own would.
-        """
+        """Only after an update does an optimizer have a state that a resume could lose."""
         if step < window["at"] or self.has_pointers or plan().at:
             return step >= window["at"]
         if self._counters and step <= _EPOCH_MAX and digest.first_epochs() == self._counters:
             return False
-        updates = self._updates
-        is_aligned = updates.save_between(self.every, window["epoch"]) is None
-        is_fair = updates.newest > 0 and is_aligned == (updates.newest == step)
-        return (is_fair or step > window["at"] + _DELAY_MAX) and updates.has_passed(window["unit"])
+        has_state = self._updates.newest > 0 or step > window["at"] + _DELAY_MAX
+        return has_state and self._updates.has_passed(window["unit"])
 
     def _last_step(self, step: int, checkpoint: int, window: dict[str, int]) -> int:
         """The last step to compare. Most omissions show only at an update."""
@@ -215,17 +185,16 @@ class _Process:
             has_workers |= bool(vars(iterator).get("_num_workers"))
             with contextlib.suppress(TypeError):  # Its dataset has no length.
                 epoch = max(epoch, len(iterator))
-        # A script may be resumable only where it saves: after accumulated gradients, or an epoch.
+        # A script may be resumable only where it saves, such as at the end of an epoch.
         unit = max(n for n in range(1, _EVERY_MAX + 1) if self.every % n == 0)
         unit = epoch if epoch and self.every % epoch == 0 else unit
         short = epoch if epoch <= _EPOCH_MAX else 0
         early, at = (math.ceil(n / unit) * unit for n in (_FIRST_STEP, max(_FIRST_STEP, short + 1)))
         window = {"at": plan().at or at, "steps": plan().steps or max(_STEPS, short + 1)}
-        counters = digest.first_epochs()
-        self._counters = {} if epoch else counters
+        self._counters = {} if epoch else digest.first_epochs()
         report("variables", values=digest.of_variables())
-        report("window", early=early, epoch=epoch, counters=counters, has_workers=has_workers)
-        return scratch.agree("window", {**window, "unit": unit, "epoch": epoch})
+        report("window", early=early, epoch=epoch, has_workers=has_workers)
+        return scratch.agree("window", {**window, "unit": unit})
 
     def _report(self, ckpt: Checkpointer, run: str, step: int, state: Any) -> None:
         if step <= self._reported.get(run, 0):
@@ -241,7 +210,7 @@ class _Process:
                 raise scratch.refusal(f"the state cannot be read: {error!r}") from error
             unsaved = digest.unsaved(state, inside) if inside else []
         where = {"run": run, "rank": ckpt.rank, "step": step, "savers": savers}
-        report("roles", **source.roles(outside))
+        report("assigned", names=source.assigned())
         report("state", **where, inside=inside, outside=outside, unsaved=unsaved)
 
     def _wait_for_kill(self) -> NoReturn:

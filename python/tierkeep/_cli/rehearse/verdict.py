@@ -1,15 +1,15 @@
 """Compares the resumes with the uninterrupted start, and finds the likely cause of a difference.
 
-After one wrong step nearly everything differs. A cause is a value outside the state that differs,
-and whose pair of values (uninterrupted, resumed) occurs nowhere in the state. This also works if
-the state has only a copy of an object, under any name.
+Only the states decide whether the script passes. After one wrong step nearly everything differs. A
+cause is a value outside the state that differs, and whose pair of values (uninterrupted, resumed)
+occurs nowhere in the state. This also works if the state has only a copy of an object, under any
+name. If the states agree, such a value only gets a note, because training may never depend on it.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import re
-import shlex
 from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase
 
@@ -22,7 +22,6 @@ _TRAINS = ("optimizer", "scheduler", "gradient scaler")
 _HAS_STATE = (*_TRAINS, "module", "object")
 _RANDOM = ("random state", "random number generator")
 _TENSOR = re.compile(r"<\w+\[[^>]*>")
-_FLOAT = re.compile(r"-?(\d+\.\d+(e.*)?|inf)")
 #: The parts of the Trainer's and Lightning's states with timings and the names of log folders.
 _LOGS = ("*/log_history", "*callbacks/ModelCheckpoint*", "*callbacks/Timer")
 #: The Trainer's loop derives this from the restored step, to skip batches after a resume.
@@ -88,8 +87,7 @@ class _Suspect:
         if self.is_epoch:
             return (
                 f"{what} is {first.values[1]} instead of {first.values[0]}, so a resumed run "
-                "repeats epochs: add it to the state, and start the loop there. If training does "
-                f"not depend on it, pass --ignore {self.name}"
+                "repeats epochs: add it to the state, and start the loop there"
             )
         if self.is_partly_saved:
             return f"`{first.path}` of {what} is not restored: add it to the state{_IF_BUFFER}"
@@ -104,10 +102,7 @@ class Comparison:
         self._first = starts[0].states
         self._checkpoint = min(self._first)[0]
         self._saved = [one for key, one in self._first.items() if key[0] == self._checkpoint]
-        self._harmless, self._looped, self._read = (
-            {name for event in starts[0].events("roles") for name in event[role]}
-            for role in ("harmless", "looped", "read")
-        )
+        self._assigned = {n for event in starts[0].events("assigned") for n in event["names"]}
         #: Variables that only the loop assigns, such as the loss, do not exist at the restore.
         self._carried = {n for event in starts[1].events("variables") for n in event["names"]}
         rows = list(self._compare())
@@ -116,7 +111,6 @@ class Comparison:
         self._shares = shares(sorted({key[0] for key in keys}), self._noise)
         self._first_noise = next(filter(None, self._noise.values()), 0)
         self._is_too_noisy = self._first_noise > _NOISE_MAX
-        self._is_too_noisy |= bool(self._noise) and self._has_random_indices()
         #: Plain values that differ between the resumes: timings, log folders, noisy metrics.
         self._unstable: set[str] = set()
         if any(row.has_floats for row in self._all):
@@ -150,15 +144,6 @@ class Comparison:
                 before = previous.get((key[1:], path), ("", ""))
                 yield Row(key, path, values, before, saved.get(path, _ABSENT))
                 previous[key[1:], path] = values
-
-    def _has_random_indices(self) -> bool:
-        """Whether the resumes begin with different tensors of integers. Rounding cannot do that."""
-        names = set(self._first[self._keys[0]]["outside"]) - self._harmless
-        rows = (row for name in names if not self._ignores(name) for row in self._compare(name))
-        return any(
-            row.key == self._keys[0] and row.values[0].startswith("<int") and not row.repeats
-            for row in rows
-        )
 
     def _counts(self, row: Row) -> bool:
         return row.differs and (not self._noise or self._is_too_noisy or self._exceeds(row))
@@ -197,10 +182,10 @@ class Comparison:
             if rows and not self._ignores(name):
                 is_on_saver = any(row.key[2] in self._first[row.key]["savers"] for row in rows)
                 found.append(_Suspect(name, kind, rows, is_part, is_on_saver))
-        # An object or a tensor may have several names. Objects go first, harmless variables last.
+        # An object or a tensor may have several names. Objects go first, temporaries last.
         suspects, seen = [], set[tuple[str, ...]]()
         for suspect in sorted(
-            found, key=lambda s: (s.kind == "variable", s.name in self._harmless)
+            found, key=lambda s: (s.kind == "variable", s.name not in self._carried)
         ):
             values = {row.values for row in suspect.rows}
             if suspect.kind in _TRAINS or suspect.is_epoch or not values <= seen:
@@ -210,7 +195,7 @@ class Comparison:
         return suspects
 
     def _is_lost(self, suspect: _Suspect) -> bool:
-        """Whether `suspect` fails the rehearsal even if the states are equal."""
+        """Whether `suspect` is likely to change training, even if only after these steps."""
         if suspect.kind in _RANDOM:  # Its effect may be the noise, or hide in it.
             return self._has_rounding and suspect.has_moved
         if suspect.kind != "variable":
@@ -223,34 +208,21 @@ class Comparison:
         is_like_weights = forms <= saved and all("float" in form for form in forms)
         return is_like_weights and suspect.has_moved and not self._rows
 
-    def _is_lost_constant(self, suspect: _Suspect) -> bool:
-        """Whether the loop reads a tensor that each start draws again, such as a fixed sample."""
-        row = suspect.rows[0]
-        has_one_form = len({value.rpartition(" ")[0] for value in row.values}) == 1
-        is_constant = _is_tensor(row) and has_one_form and not suspect.has_moved
-        is_read = suspect.name in self._read or suspect.name in self._looped
-        return is_constant and is_read and suspect.kind == "variable"
-
     def verdict(self) -> Verdict:
         lost = [one for one in self._suspects if self._is_lost(one)]
         # A loader that counts differently has given the same batches, so a framework has moved it.
         changed = [s for s in self._suspects if s.kind != "position" and self._has_changed(s)]
-        effective = [
-            one for one in changed if one.kind != "variable" or one.name not in self._harmless
-        ]
         if self._rows:
-            result = self._explain(lost, effective)
-        elif lost:
-            summary = "the saved state resumes correctly, but training changes more than that"
-            result = Verdict("incomplete", summary, list(map(str, lost)))
+            result = self._explain(lost, changed)
         elif doubt := self._doubt():
             result = Verdict("unproven", doubt)
         else:
-            differing = [one.name for one in effective if one.repeats]
-            differing += (one.name for one in self._suspects if self._is_lost_constant(one))
-            result = self._equal(list(dict.fromkeys([*differing, *self._right_by_chance()])))
+            result = self._equal()
         if names := _names(s.name for s in self._suspects if s.kind == "variable" or s in changed):
             result.notes.insert(0, f"outside the state, these differ after a resume: {names}")
+        if not self._rows:
+            hints = (f"{one}. It may change training after these steps" for one in lost)
+            result.notes[:0] = [*hints, *self._idle()]
         if self._rows and self._first_noise > _NOISE_MAX:
             result.notes.append(
                 f"two runs from the same checkpoint begin to differ by {self._first_noise:.0%} "
@@ -259,15 +231,11 @@ class Comparison:
             )
         return result
 
-    def _equal(self, lost: list[str]) -> Verdict:
-        """The states agree. The variables `lost` do not, and feed more than logs."""
+    def _equal(self) -> Verdict:
         last = self._keys[-1][0]
         count = sum(row.key[0] == last and row.path not in self._unstable for row in self._all)
         summary = f"after a resume from step {self._checkpoint}, all {count} values of the state "
         summary += f"{'agree' if self._has_rounding else 'are identical'} up to step {last}"
-        if lost:
-            summary += ", but the script loses other values"
-            return Verdict("unproven", summary, [self._advice(lost)])
         result = Verdict("within_noise" if self._has_rounding else "exact", summary)
         if hidden := [step for step, share in self._shares.items() if share >= 1]:
             result.notes.append(
@@ -294,18 +262,6 @@ class Comparison:
             )
         return result
 
-    def _advice(self, lost: list[str]) -> str:
-        """Offers --ignore only for plain variables, and only if no noise can hide their effect."""
-        cause = f"not restored: {_names(lost)}. Add each to the state: "
-        if self._has_rounding:
-            return cause + "rounding noise may hide its effect in these steps"
-        cause += "it has no effect in these steps, but may have one later, as a best loss does"
-        objects = {one.name for one in self._suspects if one.kind != "variable"}
-        if flags := [f"--ignore {shlex.quote(name)}" for name in lost if name not in objects]:
-            cause += ". Only if one never affects the weights, the saved files or when training "
-            cause += f"stops, pass {' '.join(flags)}"
-        return cause
-
     def _unsaved(self) -> dict[str, Digest]:
         """Variables that the loop carries from step to step, and that the checkpoint has neither by
         name nor by value. They may be right again after one step, so that no comparison shows them.
@@ -317,8 +273,8 @@ class Comparison:
         return {
             name: digest
             for name, (kind, digest) in self._saved[0]["outside"].items()
-            if kind == "variable" and name in self._looped and name in self._carried
-            if name.rpartition(".")[2] not in words and not self._ignores(name)
+            if kind == "variable" and name in self._carried and not self._ignores(name)
+            if name.rpartition(".")[2] in self._assigned - words
             if not (values.issuperset(digest.values()) or set(digest.items()) <= set(inside))
             if not self._is_clock(name)
         }
@@ -330,15 +286,6 @@ class Comparison:
         return len(values) > 1 and all(
             len(one) == 1 and not _TENSOR.match(one[0]) for one in values
         )
-
-    def _right_by_chance(self) -> Iterator[str]:
-        """Unsaved numbers that a resume has got right, as a best loss while the loss improves."""
-        known = {value for state in self._saved for value in state["inside"].values()}
-        for name, digest in self._unsaved().items():
-            is_float = any(map(_FLOAT.fullmatch, digest.values()))
-            is_equal = not any(map(self._counts, self._compare(name)))
-            if is_float and is_equal and known.isdisjoint(digest.values()):
-                yield name
 
     def _has_changed(self, suspect: _Suspect) -> bool:
         """Whether the first start has changed it, unlike the step at which a start begins."""
@@ -357,6 +304,10 @@ class Comparison:
                 "checkpoint. Does the state have the live model, or only a copy from before "
                 "training? If the weights change later, pass --at or --steps"
             )
+        return None
+
+    def _idle(self) -> Iterator[str]:
+        """Hints about unsaved objects that have nothing to lose yet."""
         for state in self._saved:
             # A rank may divide its state among several runs.
             same = (one for one in self._saved if one["rank"] == state["rank"])
@@ -365,24 +316,12 @@ class Comparison:
                 count = before.get("last_epoch", before.get("n_averaged"))
                 is_idle = not before if kind == "optimizer" else count == "0"
                 if is_idle and not self._ignores(name):
-                    return (
+                    yield (
                         f"the {kind} `{name}` is not in the state, and has not stepped yet. Add it "
                         "to the state, or pass --at with a later step"
                     )
-        # In the first epoch, a counter that starts over is right too.
-        if not any(re.search(r"(?<!last_)epoch", row.path) for row in self._all):
-            outside = self._saved[0]["outside"]
-            for name, first in self._starts[0].events("window")[0]["counters"].items():
-                is_first = name in outside and first in outside[name][1].values()
-                if is_first and not self._ignores(name):
-                    return (
-                        f"the variable `{name}` is not in the state, and the checkpoint is in the "
-                        "first epoch. Add it to the state, or pass --at with a step of a later "
-                        f"epoch. If the script computes it from the step, pass --ignore {name}"
-                    )
-        return None
 
-    def _explain(self, lost: list[_Suspect], effective: list[_Suspect]) -> Verdict:
+    def _explain(self, lost: list[_Suspect], changed: list[_Suspect]) -> Verdict:
         step = self._rows[0].key[0]
         early = [one for one in self._suspects if one.rows[0].key[0] <= step]
         is_rounding = bool(self._noise) and not self._is_too_noisy
@@ -397,8 +336,7 @@ class Comparison:
         if step == self._checkpoint:
             causes = ["the restore skips these tensors, or their object changes them as it loads"]
         if causes or is_systematic:
-            names = self._carried | self._looped
-            carried = [one for one in effective if one in early and one.name in names]
+            carried = [one for one in changed if one in early and one.name in self._carried]
             result = Verdict("incomplete", summary, causes or self._guess(carried))
         else:
             summary = f"resumes differ from each other by more than rounding, from step {step} on"
@@ -428,10 +366,7 @@ class Comparison:
             )
         if not causes and "DataLoader" in self._first[self._keys[0]]["outside"]:
             causes.append("a plain DataLoader does not restore its order: use StatefulDataLoader")
-        return causes or [
-            "the script resets a restored value, or loses one such as its gradients: if it "
-            "accumulates them, save only after an optimizer step"
-        ]
+        return causes or ["the script resets a restored value, or loses one that the state lacks"]
 
 
 def _is_tensor(row: Row) -> bool:
