@@ -119,7 +119,6 @@ REPEATED = {
     "tierkeep.attach": ("import orbax", "The manager still writes"),
     "tierkeep.load": ("`load` takes no lock",),
     "tierkeep.remove": ("If a run in a bucket may", "`remove` deletes all"),
-    "stopped": ("`train` returns normally", "`fit` returns normally"),
     "tierkeep.transformers.CheckpointCallback": (
         "If all ranks have the same model",
         "Some subclasses of the Trainer",

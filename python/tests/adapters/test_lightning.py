@@ -172,9 +172,9 @@ def died() -> None:
 
 
 def trainer(callbacks: list[Any], **options: Any) -> pl.Trainer:
-    given = {"max_epochs": EPOCHS, "enable_checkpointing": False, **options}
+    given = {"max_epochs": EPOCHS, "enable_checkpointing": False, "logger": False, **options}
     return pl.Trainer(
-        accelerator="cpu", logger=False, enable_progress_bar=False, enable_model_summary=False,
+        accelerator="cpu", enable_progress_bar=False, enable_model_summary=False,
         callbacks=callbacks, **given,
     )  # fmt: skip
 
@@ -424,7 +424,7 @@ def test_second_fit_continues_from_the_in_memory_state(run: Path) -> None:
 def test_a_sigterm_ends_the_training_after_a_step_that_is_saved(run: Path, step: int) -> None:
     baseline, _, _ = fit(run / "whole")
     asked = (step, lambda: os.kill(os.getpid(), signal.SIGTERM))
-    (_, seen), _, _ = fit(run, asked)
+    (_, seen), _, _ = fit(run, asked, keeps={"exit_on_stop": False})
     assert len(seen) == step + 1  # The signal came after this step had been looked at.
     _stop.forget()  # As in a new process.
     again, begin, _ = fit(run)
@@ -441,7 +441,7 @@ def test_sigterm_without_stop_on_sigterm_does_not_exit_with_success(run):
 
 
 def test_second_fit_after_sigterm_runs_to_completion(run):
-    callback, ends = CheckpointCallback(run, every=1), []
+    callback, ends = CheckpointCallback(run, every=1, exit_on_stop=False), []
     for stop in [(1, lambda: os.kill(os.getpid(), signal.SIGTERM)), None]:
         model, trains = Net(), trainer([callback], max_epochs=2)
         model.stop = stop

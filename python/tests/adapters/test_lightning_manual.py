@@ -71,7 +71,7 @@ def fit(form, *callbacks, events=None, **options):
     pl.seed_everything(1, verbose=False)
     model, trains = Manual(*form), trainer(list(callbacks), **{"max_epochs": 2, **options})
     model.events = events or {}
-    with contextlib.suppress(Stop):
+    with contextlib.suppress(Stop, SystemExit):
         trains.fit(model, DataLoader(torch.randn(BATCHES * 2, 4), 2, shuffle=True))
     return model
 
@@ -111,7 +111,7 @@ def test_killed_and_stopped_job_ends_like_the_plain_one(
 
 @pytest.mark.parametrize("hides_from", [1, 99])
 def test_second_fit_of_a_trainer_also_stops_at_an_update(run, hides_from):
-    callback = CheckpointCallback(run, every=1)
+    callback = CheckpointCallback(run, every=1, exit_on_stop=False)
     model = fit(((1, 3), hides_from), callback, max_epochs=1)
     model.trainer.fit_loop.max_epochs, model.events = 2, {7: terminate}
     model.trainer.fit(model, model.trainer.train_dataloader)

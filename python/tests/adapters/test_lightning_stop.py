@@ -1,5 +1,6 @@
 """A Lightning job that a signal stops does not pass for a finished one, nor the reverse."""
 
+import functools
 import random
 import signal
 
@@ -8,6 +9,7 @@ import pytest
 import test_lightning
 import torch
 from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback
+from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from same import fingerprint
 from test_lightning import STEPS, Counts, fit
@@ -17,19 +19,47 @@ from tierkeep._run import _stop
 pytestmark = [pytest.mark.slow, *test_lightning.pytestmark]
 
 
-def test_no_final_model_is_written_after_sigterm_until_the_script_has_read_stopped(run, tmp_path):
-    def stopped_in(step):
-        asked = (step - 1, lambda: signal.raise_signal(signal.SIGTERM))
-        _stop.forget()
-        return fit(run, asked, max_epochs=1)[2]
+def sigterm_in(step):
+    return step - 1, lambda: signal.raise_signal(signal.SIGTERM)
 
-    trains = stopped_in(2)
+
+@pytest.mark.parametrize("at", [1, STEPS, STEPS + 2])
+@pytest.mark.parametrize("min_epochs", [None, 2])
+def test_stopped_job_exits_and_calls_only_the_hooks_of_an_undisturbed_one(run, at, min_epochs):
+    def job(name, stop, calls):
+        names = ("epoch_start", "epoch_end", "batch_start", "batch_end", "end")
+        names = (*(f"on_train_{one}" for one in names), "on_fit_end", "on_exception")
+        hooks = {name: lambda *_, name=name: calls.append(name) for name in names}
+        recorder = functools.partial(LambdaCallback, **hooks)
+        return fit(run / name, stop, callbacks=[recorder], min_epochs=min_epochs)
+
+    (result, _), _, _ = job("undisturbed", None, expected := [])
     with pytest.raises(SystemExit, match="143"):
-        trains.save_checkpoint(tmp_path / "final")
-    assert not (tmp_path / "final").exists()
-    assert trains.callbacks[-1].stopped
-    trains.save_checkpoint(tmp_path / "partial")
-    stopped_in(STEPS).save_checkpoint(tmp_path / "final")
+        job("stopped", sigterm_in(at), calls := [])
+    assert calls == [*expected[: len(calls) - 1], "on_exception"]
+    _stop.forget()
+    (resumed, _), begin, _ = job("stopped", None, [])
+    assert (resumed, begin) == (result, at)
+
+
+def test_stopped_job_flushes_its_logger(run, tmp_path):
+    logger = CSVLogger(tmp_path, version=0)
+
+    def log(*_):
+        logger.log_metrics({"marker": 1}, step=1)
+
+    callbacks = [lambda: LambdaCallback(on_train_batch_end=log)]
+    with pytest.raises(SystemExit, match="143"):
+        fit(run, sigterm_in(2), callbacks=callbacks, logger=logger, log_every_n_steps=STEPS)
+    assert "marker" in (tmp_path / "lightning_logs/version_0/metrics.csv").read_text()
+
+
+@pytest.mark.parametrize(
+    "options", [{"max_epochs": 1}, {"callbacks": [lambda: EarlyStopping("val", 100, 1)]}]
+)
+def test_signal_in_the_last_step_is_a_finished_run(run, options):
+    last = fit(run / "undisturbed", **options)[2].global_step
+    assert fit(run / "stopped", sigterm_in(last), **options)[2].global_step == last
 
 
 class StopAt(Counts):
@@ -186,17 +216,18 @@ def test_lightning_requeues_its_job_which_resumes_exactly(
             plugins=[SLURMEnvironment(requeue_signal=number)], default_root_dir=tmp_path,
             max_epochs=1,
         )[2]  # fmt: skip
-        return trains.callbacks[-1].stopped, len(trains.model.seen), fingerprint(trains.model)
+        return len(trains.model.seen), fingerprint(trains.model)
 
     monkeypatch.setattr("lightning.pytorch.trainer.connectors.signal_connector.call", scontrol)
     for name, value in {"JOB_ID": 41, "NTASKS": 1, "PROCID": 0, "LOCALID": 0, "NODEID": 0}.items():
         monkeypatch.setenv(f"SLURM_{name}", str(value))
     before = signal.signal(number, signal.SIG_DFL)  # `nohup` ignores one of them.
     try:
-        assert job()[:2] == (True, 3)
+        with pytest.raises(SystemExit, match="143"):
+            job()
         assert commands == [["scontrol", "requeue", "41"]]
         _stop.forget()
-        assert job() == (False, 1, fingerprint(expected.model))
+        assert job() == (1, fingerprint(expected.model))
     finally:
         signal.signal(number, before)
     assert "is ignored" not in caplog.text

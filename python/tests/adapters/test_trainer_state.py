@@ -265,7 +265,7 @@ def test_stream_resumes_in_its_epoch_with_the_same_evaluations(tmp_path, stop, c
             if state.global_step == stop:
                 if crashes:
                     raise InterruptedError
-                keeper.stopped = control.should_training_stop = True
+                keeper._stop.has_happened = control.should_training_stop = True
 
         args = TrainingArguments(
             str(tmp_path), max_steps=10, per_device_train_batch_size=2, eval_strategy="epoch",
@@ -279,6 +279,8 @@ def test_stream_resumes_in_its_epoch_with_the_same_evaluations(tmp_path, stop, c
             trainer.train(name and keeper.newest(trainer))
         except InterruptedError:
             keeper.ckpt.close()
+        except SystemExit:
+            assert not crashes
         assert keeper.stopped == bool(stop and not crashes)
         rows = [(row["step"], row["epoch"]) for row in trainer.state.log_history]
         return rows, [param.tolist() for param in trainer.model.parameters()]

@@ -6,14 +6,11 @@ import time
 
 import pytest
 import torch
-from processes import ended, python
-from safetensors.torch import save_model
 from same import fingerprint
 from test_transformers import STEPS, all_of, data, make
 from transformers import EarlyStoppingCallback, TrainerCallback
 
 import tierkeep
-from tierkeep._job import unfinished
 from tierkeep._job.stop_rules import StopRules
 from tierkeep.transformers import CheckpointCallback
 
@@ -25,12 +22,6 @@ class Preempt(TrainerCallback):
     def on_step_begin(self, args, state, control, **more):
         if state.global_step + 1 == self.at:
             signal.raise_signal(signal.SIGTERM)
-
-
-@pytest.fixture(autouse=True)
-def own_exit_code():
-    yield
-    unfinished.Stop().acknowledge()
 
 
 def train(keeper, out, at=None, *callbacks, **options):
@@ -62,24 +53,35 @@ def test_ctrl_c_always_ends_the_script_and_interrupts_again_afterwards(
 
 
 @pytest.mark.slow
-def test_no_final_model_is_written_until_the_script_has_read_stopped(run, tmp_path):
-    trainer = train(keeper := CheckpointCallback(run, every=100), tmp_path / "out", at=3)
-    writers = [
-        lambda path: trainer.save_model(path),
-        lambda path: torch.save(trainer.model.net.state_dict(), path),
-        lambda path: save_model(trainer.model, path),
-        lambda path: train(CheckpointCallback(path), tmp_path / "next stage"),
-    ]
-    for write in writers:
-        with pytest.raises(SystemExit, match="143"):
-            write(tmp_path / "final")
-        assert not (tmp_path / "final").exists()
+@pytest.mark.parametrize("at", [1, STEPS, STEPS + 2])
+@pytest.mark.parametrize("strategy", ["steps", "epoch"])
+def test_stopped_job_exits_and_calls_only_the_hooks_of_an_undisturbed_one(
+    run, tmp_path, at, strategy
+):
+    def recorder(calls):
+        names = (name for name in vars(TrainerCallback) if name.startswith("on_"))
+        hooks = {name: lambda *_, name=name, **__: calls.append(name) for name in names}
+        return type("Recorder", (TrainerCallback,), hooks)()
+
+    options = {"eval_strategy": strategy, "save_strategy": strategy, "logging_strategy": strategy}
+    options["load_best_model_at_end"] = True
+    (plain := make(tmp_path / "plain", 0, recorder(expected := []), **options)).train()
+    result = all_of(plain)
+    keeper, calls = CheckpointCallback(run, every=100), []
+    trainer = make(tmp_path / "out", 0, recorder(calls), keeper, Preempt(at), **options)
     with pytest.raises(SystemExit, match="143"):
-        torch.save(trainer.model, tmp_path / "pickled")
-    assert keeper.stopped
-    for number, write in enumerate(writers):
-        write(str(tmp_path / f"partial-{number}"))
-        assert (tmp_path / f"partial-{number}").exists()
+        trainer.train(resume_from_checkpoint=keeper.newest(trainer))
+    assert calls == expected[: len(calls)]
+    assert keeper.stopped and tierkeep.latest_step(run) == at
+    assert all_of(train(keeper, tmp_path / "out", **options)) == result
+
+
+@pytest.mark.slow
+def test_script_that_handles_the_stop_also_gets_ctrl_c(run, tmp_path):
+    press = TrainerCallback()
+    press.on_step_begin = lambda *_, **__: signal.raise_signal(signal.SIGINT)
+    trainer = train(keeper := CheckpointCallback(run, exit_on_stop=False), tmp_path, None, press)
+    assert keeper.stopped and tierkeep.latest_step(run) == trainer.state.global_step == 1
 
 
 @pytest.mark.slow
@@ -97,7 +99,9 @@ def test_stop_within_an_epoch_leaves_the_trainers_checkpoints_alone(run, tmp_pat
     options = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True}
     (undisturbed := make(tmp_path / "undisturbed", 0, **options)).train()
     expected = all_of(undisturbed)
-    train(keeper := CheckpointCallback(run, every=100), tmp_path / "out", STEPS + 2, **options)
+    keeper = CheckpointCallback(run, every=100, exit_on_stop=False)
+    train(keeper, tmp_path / "out", STEPS + 2, **options)
+    assert keeper.stopped
     assert [path.name for path in tmp_path.glob("out/*")] == [f"checkpoint-{STEPS}"]
     assert all_of(train(keeper, tmp_path / "out", **options)) == expected
 
@@ -203,7 +207,7 @@ def test_paused_job_continues_until_it_stops_early(run, tmp_path, caplog, is_str
 def test_signal_does_not_finish_a_job_whose_callback_always_has_the_attribute(run, tmp_path):
     stopper = StopAt(4)
     stopper.tierkeep_finished = True
-    keeper = CheckpointCallback(run)
+    keeper = CheckpointCallback(run, exit_on_stop=False)
     steps = [train(keeper, tmp_path, at, stopper).state.global_step for at in (2, None, None)]
     assert steps == [2, 4, 4]
 
@@ -252,22 +256,3 @@ def test_job_that_its_time_limit_has_stopped_continues(run, tmp_path):
     for step in (1, 2):
         trainer = train(CheckpointCallback(run), tmp_path / "out", None, TimeLimit(0))
         assert trainer.state.global_step == step
-
-
-@pytest.mark.sample(1)
-@pytest.mark.parametrize(
-    ("ending", "code"),
-    [("", 143), ("sys.exit(0)", 143), ("sys.exit(3)", 3), ("unfinished.Stop().acknowledge()", 0)],
-)
-def test_stopped_script_ends_as_usual_but_not_with_success(tmp_path, ending, code):
-    script = f"""
-        import atexit, sys
-        atexit.register(print, "handler")
-        from tierkeep._job import unfinished
-        log = open(sys.argv[1], "w")
-        log.write("buffered")
-        unfinished.guard(unfinished.Unfinished("run", 1, []), 143)
-        {ending}
-    """
-    assert ended(python(script, tmp_path / "log")) == (code, "handler\n", "")
-    assert (tmp_path / "log").read_text() == "buffered"

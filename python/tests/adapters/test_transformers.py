@@ -315,7 +315,7 @@ def test_second_train_call_after_sigterm_runs_to_completion(run, tmp_path):
             if state.global_step == 3:
                 signal.raise_signal(signal.SIGTERM)
 
-    callback, ends = CheckpointCallback(run, every=100), []
+    callback, ends = CheckpointCallback(run, every=100, exit_on_stop=False), []
     for _ in range(2):
         trainer = make(tmp_path / "out", 0, RequestStop(), callback)
         trainer.train(resume_from_checkpoint=callback.newest(trainer))
@@ -341,7 +341,8 @@ def test_sigterm_mid_epoch_saves_and_stops_training(
 
     callback = CheckpointCallback(run, every=100)
     trainer = make(tmp_path / "out", 0, RequestStop(), callback, **options)
-    trainer.train(resume_from_checkpoint=callback.newest(trainer))
+    with pytest.raises(SystemExit, match="143"):
+        trainer.train(resume_from_checkpoint=callback.newest(trainer))
     assert (callback.stopped, trainer.state.global_step) == (True, at)
     monkeypatch.setattr(_stop, "requested", lambda _: False)
     callback = CheckpointCallback(run, every=100)
@@ -368,7 +369,7 @@ def test_job_stopped_mid_epoch_keeps_its_best_model(
     baseline.train()
     monkeypatch.setattr(_stop, "requested", lambda _: trainer.state.global_step == at)
     for seed in (0, 1):
-        callback = CheckpointCallback(run, every=1)
+        callback = CheckpointCallback(run, every=1, exit_on_stop=False)
         trainer = make(tmp_path / "out", seed, callback, **options)
         trainer.train(resume_from_checkpoint=callback.newest(trainer))
         monkeypatch.setattr(_stop, "requested", lambda _: False)

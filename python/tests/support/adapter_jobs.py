@@ -56,7 +56,7 @@ def transformers(run, hook, **options):
                 hook(step)
             return {"loss": 0 * super().forward(labels).sum() + LOSSES[step]}
 
-    rows, keeper = [{"labels": [0.0]}], CheckpointCallback(run, **options)
+    rows, keeper = [{"labels": [0.0]}], CheckpointCallback(run, exit_on_stop=False, **options)
     with tempfile.TemporaryDirectory() as out:
         args = TrainingArguments(
             out, max_steps=6, eval_strategy="steps", eval_steps=1, save_strategy="no",
@@ -93,7 +93,7 @@ def _fit(hook, **options):
 def lightning(run, hook, **options):
     from tierkeep.lightning import CheckpointCallback
 
-    _fit(hook, callbacks=[keeper := CheckpointCallback(run, **options)])
+    _fit(hook, callbacks=[keeper := CheckpointCallback(run, exit_on_stop=False, **options)])
     return keeper.stopped
 
 

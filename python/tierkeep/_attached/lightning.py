@@ -23,10 +23,6 @@ class AttachedCallback(ResultsCallback):
         super().__init__(**launcher.options(model), rollback_to=launcher.rollback_to())
         self._earlier.has_tuner = _is_tuned
 
-    def exit_if_stopped(self) -> None:
-        """After `fit`: the script would take a stopped job's model for finished."""
-        self._stop.exit_if_so()
-
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         launcher.begin()  # With `ddp_spawn`, this is another process.
         super().on_fit_start(trainer, pl_module)
@@ -36,9 +32,7 @@ class AttachedCallback(ResultsCallback):
 
 
 def train(original: Callable[..., Any], trainer: Any, model: Any, *args: Any, **kwargs: Any) -> Any:
-    """Calls `original` with the callback. After a signal it exits, because the script would take
-    the model for finished.
-    """
+    """Calls `original` with the callback."""
     global _is_tuned
     keeper = next((one for one in trainer.callbacks if isinstance(one, CheckpointCallback)), None)
     if any(map(_compat.only_tunes, trainer.callbacks)):
@@ -51,8 +45,6 @@ def train(original: Callable[..., Any], trainer: Any, model: Any, *args: Any, **
             return original(trainer, model, *args, **kwargs)
     launcher.claim(trainer, continues=trainer.lightning_module is model)
     if keeper is None:
-        trainer.callbacks.append(keeper := AttachedCallback(model))
+        trainer.callbacks.append(AttachedCallback(model))
     with launcher.training():
-        result = original(trainer, model, *args, **kwargs)
-        keeper.exit_if_stopped()
-    return result
+        return original(trainer, model, *args, **kwargs)

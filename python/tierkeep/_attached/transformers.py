@@ -62,10 +62,6 @@ class AttachedCallback(ResultsCallback):
                 add_note(error, f"To go back to it, use `tierkeep run --rollback-to {step}`")
             raise
 
-    def exit_if_stopped(self) -> None:
-        """After `train`: the tool would take a stopped job's model for finished."""
-        self._stop.exit_if_so()
-
 
 def _is_own(trainer: Any, path: str) -> bool:
     return Path(path).resolve().parent == Path(trainer.args.output_dir).resolve()
@@ -86,9 +82,7 @@ def train(
     *args: Any,
     **kwargs: Any,
 ) -> Any:
-    """Calls `original` with the callback. After a signal it exits, because the tool would take the
-    model for finished.
-    """
+    """Calls `original` with the callback."""
     callbacks = trainer.callback_handler.callbacks
     keeper = next((one for one in callbacks if isinstance(one, CheckpointCallback)), None)
     if keeper is not None and not isinstance(keeper, AttachedCallback):
@@ -99,6 +93,4 @@ def train(
     keeper = keeper or AttachedCallback(trainer)
     with launcher.training():
         path = keeper.resume_path(trainer, resume_from_checkpoint)
-        result = original(trainer, path, *args, **kwargs)
-        keeper.exit_if_stopped()
-    return result
+        return original(trainer, path, *args, **kwargs)

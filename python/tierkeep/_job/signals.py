@@ -12,6 +12,21 @@ from tierkeep._job.parts import HasParts, parts_of
 from tierkeep._run import _stop
 
 
+class Stop:
+    """How the jobs of a callback end at a stop signal, and whether one has stopped the last job."""
+
+    def __init__(self, *, exits: bool = True) -> None:
+        #: False if the script has said that it handles a stop itself.
+        self.exits = exits
+        self.has_happened = False
+
+    def forget(self) -> None:
+        """The script trains again, so only a new signal stops it."""
+        if self.has_happened:
+            _stop.forget()
+        self.has_happened = False
+
+
 def listen_before_framework(job: HasParts, leave: int | None) -> Callable[[], None]:
     """Installs our handlers before the framework installs its own. That gets the signal `leave`,
     unless the script handles or ignores it. Call the result afterwards: it replaces the framework's

@@ -11,7 +11,7 @@ from typing import Any, Literal
 from tierkeep._base._advice import WayIn
 from tierkeep._base._facts import Restored
 from tierkeep._base.settings._checks import names
-from tierkeep._job import signals, unfinished
+from tierkeep._job import signals
 from tierkeep._job.checkpointer import Checkpointer
 from tierkeep._job.experiment import Experiment
 from tierkeep.lightning import _compat, _experiment, _host, _own_files, _steps, _tuner
@@ -100,9 +100,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     Gradients are not saved. Under manual optimization, a scheduled save or a stop therefore waits
     until the optimizers have used their gradients, as it does under `Checkpointer.loop`.
 
-    After SIGTERM or Ctrl-C, all ranks save the same step and stop, and `fit` returns. tierkeep then
-    exits before the script can write the partly trained model: with the code 143, or 130 after
-    Ctrl-C. To handle the stop in your script instead, read the property `stopped` after `fit`.
+    After SIGTERM or Ctrl-C, all ranks save the same step and stop. `fit` then raises `SystemExit`
+    with the code 143, or 130 after Ctrl-C. It calls `on_exception` in place of `on_train_end` and
+    `on_fit_end`, so neither a hook nor the script takes the partly trained model as final.
 
     Under Slurm, Lightning requeues the job when it gets a certain signal, SIGUSR1 by default.
     tierkeep does not interfere with that, and saves at the SIGTERM that follows. If you want the
@@ -113,6 +113,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         every: The number of optimizer steps between two saves, or `"auto"` to let tierkeep choose.
         stop_on_sigterm: False means the same as `stop_signals=[]`: Lightning handles all signals,
             so SIGTERM makes the process exit with 143 at once, without a last save.
+        exit_on_stop: If False, `fit` returns after a stop signal, as if training had finished. Your
+            script must then check `stopped` before it uses the model or its metrics. `ddp_spawn`
+            and `ddp_fork` always exit, because they train outside the script's process.
         trainable_only: If True, frozen parameters are left out of the checkpoints, as described for
             `tierkeep.torch.training_state`.
         options: The keyword arguments `strict`, `exclude`, `rename`, `cast`, `grow`, `step`,
@@ -134,6 +137,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         *,
         every: int | Literal["auto"] | None = None,
         stop_on_sigterm: bool = True,
+        exit_on_stop: bool = True,
         trainable_only: bool = False,
         allow_pickle: Iterable[str | type] = (),
         **options: Any,
@@ -147,7 +151,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._options = Options(of_run, of_restore, trainable_only)
         #: The checkpoint from which `fit` has resumed; None if it began anew.
         self.restored: Restored | None = None
-        self._stop = unfinished.Stop()
+        self._stop = signals.Stop(exits=exit_on_stop)
         self._earlier = _Earlier(_tuner.has_found_rate)
         # These belong to the running `fit`.
         self._start: Start | None = None
@@ -164,20 +168,16 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     @property
     def stopped(self) -> bool:
-        """Whether a signal such as SIGTERM has ended `fit` early.
-
-        `fit` returns normally after such a stop, so the script could mistake the partly trained
-        model for the final one. tierkeep therefore exits with an error code as soon as the script
-        tries to write the model, or else when the script ends. If your script reads this property
-        after `fit`, tierkeep does not intervene, and the script must handle the stop itself.
+        """Whether a signal such as SIGTERM has stopped the last call of `fit`. Read it if you have
+        passed `exit_on_stop=False`.
         """
-        return self._stop.acknowledge()
+        return self._stop.has_happened
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Orders the callbacks: `_First` comes before all others, and this one after them."""
         if stage != "fit":
             return
-        unfinished.will_train(os.fspath(self._destination))
+        self._stop.exits |= _compat.is_spawned(trainer)
         earlier = self._earlier
         earlier.has_tuner |= _tuner.has_found_rate or any(map(_compat.is_tuner, trainer.callbacks))
         if earlier.experiment is None or _steps.step_of(trainer) == 0:
@@ -239,20 +239,24 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Waits until the newest checkpoint is on disk, and in the bucket where it goes there."""
-        is_cut_short, left = self._is_cut_short, None
+        self._end(trainer)
+
+    def _end(self, trainer: Any) -> None:
+        stopped_at = _steps.step_of(trainer) if self._is_cut_short else None
         if not (start := self._forget(trainer)):
             return
-        if is_cut_short and not start.rest.stop_record:
-            run = os.fspath(self._destination)
-            left = unfinished.Unfinished(run, _steps.step_of(trainer), pl_module.modules())
         try:
-            start.job.end(left=left)
+            start.job.end(stopped_at=stopped_at)
         except KeyboardInterrupt:  # Lightning would exit too, and leave Ctrl-C ignored for good.
             signals.exit_as_interrupted()
 
     @property
     def _is_cut_short(self) -> bool:
-        return self._training is not None and self._training.is_cut_short
+        """Whether the training would have continued without a signal."""
+        if self._start is None or self._training is None or not self._training.is_cut_short:
+            return False
+        # Early stopping may have finished the job at the end of the same epoch.
+        return not (self._start.rest.stop_record and _compat.stops(self._start.trainer))
 
     def _forget(self, trainer: Any) -> Start | None:
         start, self._start, self._training = self._start, None, None
@@ -281,11 +285,19 @@ class _First(_host.Callback):  # type: ignore[misc]
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         if training := self.owner._training:
             training.save_epoch()
+            self._exit_if_stopped(trainer)
 
-    def on_train_batch_start(self, *_: Any) -> None:
+    def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
         if training := self.owner._training:
+            self._exit_if_stopped(trainer)
             training.updates.has_stepped = False
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         if training := self.owner._training:
             training.save_end()
+            self._exit_if_stopped(trainer)
+
+    def _exit_if_stopped(self, trainer: Any) -> None:
+        """Lightning begins another batch or epoch if it is below `min_steps` or `min_epochs`."""
+        if self.owner._stop.exits and self.owner._is_cut_short:
+            self.owner._end(trainer)

@@ -10,11 +10,11 @@ from tierkeep._base.settings._versions import is_before, require, require_names
 from tierkeep._job.patches import replaced
 
 #: Names of objects that exist only later, or only in some jobs: loaders and their iterators,
-#: metrics, callbacks, and the optimizer's wrapper.
+#: metrics, callbacks, launchers, and the optimizer's wrapper.
 _UNCHECKED = (
     *("_iterator", "_consumed", "_flattened", "_sampler", "_defaults"),
     *("_early_exit", "_internal_optimizer_metadata", "_scheduler_state", "_BatchNorm"),
-    *("_optimizer", "_load_state"),
+    *("_optimizer", "_load_state", "_start_method"),
 )
 
 #: The methods of `ModelCheckpoint` and `EarlyStopping` that the callback wraps.
@@ -85,6 +85,11 @@ def requeue_path(trainer: Any) -> Any:
 
 def cluster_environment(trainer: Any) -> Any:
     return trainer._accelerator_connector.cluster_environment
+
+
+def is_spawned(trainer: Any) -> bool:
+    """Whether `fit` trains in child processes, on copies of the callbacks, as with `ddp_spawn`."""
+    return hasattr(trainer.strategy.launcher, "_start_method")
 
 
 def remove_signal_handlers(trainer: Any) -> None:

@@ -16,7 +16,6 @@ from tierkeep._job.experiment import Experiment
 from tierkeep._job.job import Job
 from tierkeep._job.patches import replaced
 from tierkeep._job.stop_rules import StopRules, log_no_step_left
-from tierkeep._job.unfinished import Stop
 from tierkeep._restore._request import Request
 from tierkeep._run._branch import is_of_other_tool
 from tierkeep._state._rng import Rng
@@ -51,7 +50,7 @@ class Start:
     """Gathers the state, and opens the run. Lightning must have created everything."""
 
     def __init__(
-        self, trainer: Any, options: Options, loaders: Loaders, way_in: WayIn, stop: Stop
+        self, trainer: Any, options: Options, loaders: Loaders, way_in: WayIn, stop: signals.Stop
     ) -> None:
         self.trainer, self._options = trainer, options
         of_run = options.of_run

@@ -9,7 +9,7 @@ from typing import Any, Literal
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from tierkeep._base._advice import WayIn
-from tierkeep._job import arguments, unfinished
+from tierkeep._job import arguments, signals
 from tierkeep._job.checkpointer import Checkpointer
 from tierkeep._job.edits import Effect
 from tierkeep._job.experiment import Experiment
@@ -41,9 +41,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     that write, as well as for the copy to RAM.
 
     After SIGTERM or Ctrl-C, all ranks save the same step and stop within seconds, regardless of
-    `every`, and `train` returns. The model is only partly trained at that point, so tierkeep exits
-    before the script can write it as the final model: with the code 143, or 130 after Ctrl-C. To
-    handle the stop in your script instead, read the property `stopped` after `train`.
+    `every`. `train` then raises `SystemExit` with the code 143, or 130 after Ctrl-C. It calls no
+    `on_train_end`, so neither a callback nor the script takes the partly trained model as final.
 
     If the script calls `train` again with the same callback after such a stop, training continues
     until a new signal arrives.
@@ -81,6 +80,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         trainable_only: If True, frozen parameters are left out of the checkpoints, as described for
             `tierkeep.torch.training_state`. With PEFT, this means that the adapters are saved
             without the base model.
+        exit_on_stop: If False, `train` returns after a stop signal, as if training had finished.
+            Your script must then check `stopped` before it uses the model or its metrics.
     """
 
     _way_in = WayIn.TRAINER
@@ -96,28 +97,21 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         *,
         every: int | Literal["auto"] | None = None,
         trainable_only: bool = False,
+        exit_on_stop: bool = True,
         **options: Any,
     ) -> None:
         self.ckpt: Checkpointer | None = None
         self._options = {"destination": destination, "every": every, **options}
         self._trainable_only = trainable_only
-        self._stop = unfinished.Stop()
+        self._stop = signals.Stop(exits=exit_on_stop)
         self._training: Training | None = None
 
     @property
     def stopped(self) -> bool:
-        """Whether a signal such as SIGTERM has ended the training early.
-
-        `train` returns normally after such a stop, so the script could mistake the partly trained
-        model for the final one. tierkeep therefore exits with an error code as soon as the script
-        tries to write the model, or else when the script ends. If your script reads this property
-        after `train`, tierkeep does not intervene, and the script must handle the stop itself.
+        """Whether a signal such as SIGTERM has stopped the last call of `train`. Read it if you
+        have passed `exit_on_stop=False`.
         """
-        return self._stop.acknowledge()
-
-    @stopped.setter
-    def stopped(self, value: bool) -> None:
-        self._stop.has_happened = value
+        return self._stop.has_happened
 
     def newest(
         self,
@@ -155,7 +149,6 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
                 neither here.
             MismatchError: The run belongs to another model.
         """
-        unfinished.will_train(os.fspath(self._options["destination"]))
         _common.check(trainer.accelerator)
         check_trainer(trainer)
         if trainer.args.auto_find_batch_size:
@@ -211,7 +204,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
                 "pass rollback_to=0 to newest"
             )
         start.job.start(step if start.has_steps_left else 0)
-        self._training = Training(start, more, self._trainable_only)
+        self._training = Training(start, more, self._trainable_only, self._end)
         if step > start.step:  # The Trainer has loaded a checkpoint of its own.
             self._training.adopt(state)
         else:
@@ -265,8 +258,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
     ) -> None:
-        """Saves the last step of a job that a signal stops within an epoch."""
-        self._running.end_epoch(state, control)
+        """Waits for the copy of the state."""
+        self._running.end_epoch(state)
 
     def on_log(
         self,
@@ -286,18 +279,19 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
     ) -> None:
         """Waits until the newest checkpoint is on disk."""
-        start, training, left = self._start, self._running, None
+        self._end()
+
+    def _end(self) -> None:
+        start, training = self._start, self._running
         self.ckpt = self._training = start.found = None
         start.patches.close()
-        if start.is_cut_short:
-            owners = [start.trainer, *start.trainer.model.modules()]
-            left = unfinished.Unfinished(os.fspath(start.destination), state.global_step, owners)
+        stopped_at = start.trainer.state.global_step if start.is_cut_short else None
 
         def clean_up() -> None:
             start.subclass.end(start.ending.will_continue(self._stop.has_happened))
             training.end()
 
-        start.job.end(left=left, then=clean_up)
+        start.job.end(stopped_at=stopped_at, then=clean_up)
 
 
 def has_ended(state: TrainerState) -> bool:

@@ -13,6 +13,7 @@ from tierkeep._job.patches import wrapped
 
 # Methods of the Trainer that the callback replaces, or that it looks for in subclasses.
 LOOP = "_inner_training_loop"
+LOG_AND_EVALUATE = "_maybe_log_save_evaluate"
 SAVE = "_save_checkpoint"
 LOAD_MODEL = "_load_from_checkpoint"
 LOAD_BEST = "_load_best_model"
@@ -32,7 +33,7 @@ READERS = (
 
 def check_trainer(trainer: Any) -> None:
     """Raises if the Trainer lacks a name that the callback replaces."""
-    loop = (LOOP, "set_initial_training_values", "current_flos")
+    loop = (LOOP, LOG_AND_EVALUATE, "set_initial_training_values", "current_flos")
     files = (SAVE, LOAD_MODEL, LOAD_BEST, "_save_optimizer_and_scheduler", LOAD_OPTIMIZER)
     require_names("transformers", trainer, *loop, *files, AFTER_LOAD)
     module = sys.modules["transformers.trainer"]
@@ -84,9 +85,8 @@ class RunningLoss:
         #: A restored sum that the loop does not have yet.
         self._pending: Any = None
         if self._is_local:
-            require_names("transformers", trainer, "_maybe_log_save_evaluate")
             undo.enter_context(wrapped(trainer, "training_step", self._around_step))
-            undo.enter_context(wrapped(trainer, "_maybe_log_save_evaluate", self._around_log))
+            undo.enter_context(wrapped(trainer, LOG_AND_EVALUATE, self._around_log))
 
     def get(self) -> Any:
         """The tensor, or None before the first step."""

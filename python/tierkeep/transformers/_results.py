@@ -69,8 +69,6 @@ class ResultsCallback(CheckpointCallback):
     def on_train_end(self, args: Any, state: Any, control: Any, **more: Any) -> None:
         ckpt, trainer = self._start.ckpt, self._start.trainer
         super().on_train_end(args, state, control, **more)
-        if self._start.is_cut_short:
-            return
         last = folder_of(self._folder, state.global_step)
         is_missing = ckpt.rank == 0 and self._lacks_last(args, state, last)
         is_free = is_missing and not (_best.has_model(last) or is_abandoned(str(last)))

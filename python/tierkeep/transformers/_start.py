@@ -35,7 +35,6 @@ from tierkeep._job.experiment import Experiment
 from tierkeep._job.job import Job
 from tierkeep._job.native import of_first_rank
 from tierkeep._job.patches import end_with, wrapped
-from tierkeep._job.unfinished import Stop
 from tierkeep._restore._request import Request
 from tierkeep._run.checks.base import Framework
 from tierkeep._state._trainer_log import rows_of
@@ -80,7 +79,7 @@ class Start:
         options: Mapping[str, Any],
         how: Request,
         way_in: WayIn,
-        stop: Stop,
+        stop: signals.Stop,
         around_save: Callable[..., Any],
     ) -> None:
         self.trainer, self.options, self.how, self.stop = trainer, options, how, stop

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import transformers.trainer
-from transformers import TrainerControl, TrainerState
+from transformers import TrainerState
 
 from tierkeep._job import best_model, edits, overrides
 from tierkeep._job.carried_files import FILES
@@ -29,7 +29,7 @@ from tierkeep.accelerate import _common
 from tierkeep.accelerate._common import State
 from tierkeep.accelerate._compat import keep_epoch_when_skipping
 from tierkeep.transformers import _best, _files, _loop, _own_weights
-from tierkeep.transformers._compat import LOAD_BEST, RunningLoss, put_sums_back
+from tierkeep.transformers._compat import LOAD_BEST, LOG_AND_EVALUATE, RunningLoss, put_sums_back
 from tierkeep.transformers._omitted import Omitted
 from tierkeep.transformers._own_checkpoints import Omission, OwnCheckpoints
 from tierkeep.transformers._reference import Reference
@@ -40,12 +40,20 @@ _INTERNAL = ("trainer", "order", "rng", "epoch_rng")
 
 
 class Training:
-    """Gathers the state from `made`, the arguments of the Trainer's event."""
+    """Gathers the state from `made`, the arguments of the Trainer's event. `end_job` closes the
+    job, and exits if a signal has stopped it.
+    """
 
-    def __init__(self, start: Start, made: Mapping[str, Any], trainable_only: bool) -> None:
+    def __init__(
+        self,
+        start: Start,
+        made: Mapping[str, Any],
+        trainable_only: bool,
+        end_job: Callable[[], None],
+    ) -> None:
         trainer, ckpt = start.trainer, start.ckpt
         args, state = trainer.args, trainer.state
-        self._start = start
+        self._start, self._end_job = start, end_job
         #: This training saves only later steps.
         self._begun_at = state.global_step
         #: The newest step that the schedule has chosen.
@@ -87,6 +95,7 @@ class Training:
         self._end_hooks = of_first_rank(ckpt, ", ".join(loaders + hooks))
         start.wrap(trainer.callback_handler, "on_step_begin", self._before_step)
         start.wrap(trainer.callback_handler, "on_epoch_end", self._after_epoch_end)
+        start.wrap(trainer, LOG_AND_EVALUATE, self._after_evaluation)
         start.wrap(trainer, LOAD_BEST, functools.partial(self._load_best, bool(loaders)))
         keep_epoch_when_skipping(start.job.changes, transformers.trainer)
 
@@ -152,15 +161,11 @@ class Training:
             self.scheduled = step  # `_before_step` saves.
         return action is Action.SAVE_AND_STOP
 
-    def end_epoch(self, state: TrainerState, control: TrainerControl) -> None:
-        """Saves the last step of a job that a signal stops within an epoch."""
+    def end_epoch(self, state: TrainerState) -> None:
+        """From now on, the newest step may be the last one."""
         if self._resumes:  # Data without a length had no batch left.
             self._put_numbers_back()
         self._unsaved = state.global_step > self._begun_at
-        if self._start.is_cut_short and not _is_between_epochs(state):
-            # An undisturbed run does none of this here, and it could replace the best model.
-            control.should_log = control.should_evaluate = control.should_save = False
-            self.save_last(state)
         # Other code may put other weights in place before the next optimizer step.
         self._start.ckpt.fence()
 
@@ -179,7 +184,14 @@ class Training:
         Trainer still logs or evaluates, this belongs to the step and may find the best model: then
         `on_log` saves.
         """
-        state, stops_within_epoch = args[1], args[2].should_training_stop
+        state, control = args[1:3]
+        if self._start.is_cut_short and not _is_between_epochs(state):
+            # An undisturbed run ends no epoch here, and doing so could replace the best model.
+            control.should_log = control.should_evaluate = control.should_save = False
+            self.end_epoch(state)
+            self.save_last(state)
+            return control
+        stops_within_epoch = control.should_training_stop
         control = callbacks(*args, **more)
         self._start.trainer.control = control  # A callback may return a new one.
         self._epoch_ended_at = None if stops_within_epoch else state.global_step
@@ -187,6 +199,13 @@ class Training:
         if control.should_training_stop and not has_more:
             self.save_last(state)
         return control
+
+    def _after_evaluation(self, evaluate: Callable[..., Any], *args: Any, **more: Any) -> Any:
+        """Saves a job that a signal stops between two epochs, before the Trainer logs its end."""
+        result = evaluate(*args, **more)
+        if self._start.is_cut_short:
+            self.save_last(self._start.trainer.state)
+        return result
 
     def before_own_save(self) -> None:
         """If the Trainer's checkpoint will be incomplete, marks it, and saves the same step."""
@@ -220,6 +239,8 @@ class Training:
             self._rng.forget()
         self._save(state, is_last=True)
         self._start.ckpt.fence()
+        if self._start.is_cut_short and self._start.stop.exits:
+            self._end_job()  # Before the Trainer and its callbacks make or publish a final model.
 
     def _save(self, state: TrainerState, is_last: bool = False, may_skip: bool = False) -> None:
         start, trainer = self._start, self._start.trainer

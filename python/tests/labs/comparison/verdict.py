@@ -16,8 +16,7 @@ logger = logging.getLogger("comparison")
 
 #: Warnings that report an interruption, not a mistake of the script.
 _NOTICES = re.compile(
-    "a signal has stopped training|exiting with 143|this run has stopped early"
-    "|the planned interruption"
+    "a signal has stopped training|this run has stopped early|the planned interruption"
 )
 _HALF_WRITTEN = re.compile("is NOT saved: it has no|^moved .* because it has no")
 #: More than any job needs. One that still pauses then has the wrong final model.
