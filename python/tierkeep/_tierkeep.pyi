@@ -62,7 +62,6 @@ __all__ = [
     "remove_rehearsal",
     "remove_run",
     "repeat_notice",
-    "replace_exit_code",
     "report_sigterm",
     "rollback_steps",
     "settings_for",
@@ -642,9 +641,6 @@ def end_by_signal(number: int) -> None:
 
 def fail_at_exit() -> None:
     """Makes this process exit with 1 if it would exit with 0."""
-
-def replace_exit_code(code: int) -> None:
-    """Makes this process exit with `code` in place of 0. 0 undoes that."""
 
 def torch_dtypes() -> dict[str, str]:
     """Element types by their names in manifests, as attributes of torch."""

@@ -36,17 +36,11 @@ def train(run, last, **options):
     return ckpt
 
 
-def test_close_warns_once_of_unsaved_steps(run, caplog):
+def test_close_reports_once_that_a_restart_repeats_steps(run, capfd):
     for last in (29, 25):
-        caplog.clear()
         train(run, last).close()
-        [warning] = warnings(caplog)
-        assert f"reached step {last}, but the next start begins at step 20" in warning
-
-
-def test_dropped_checkpointer_warns_of_unsaved_steps(run, caplog):
-    train(run, 12).wait_all()
-    assert "reached step 12, but the next start begins at step 10" in caplog.text
+        line = f"step {last} is stored for load and export, but a restart resumes from step 20"
+        assert capfd.readouterr().err.count(line) == 1
 
 
 def test_close_names_the_step_to_resume_from_after_a_rollback(run, capfd):

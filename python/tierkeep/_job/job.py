@@ -11,14 +11,14 @@ translates its framework's hooks into these calls (docs/contributing/integration
         if action is not Action.CONTINUE:
             ckpt.save(step, state)
         if action is Action.SAVE_AND_STOP:
-            job.stop(step)                # or let the framework's loop return, and call `end`
+            job.stop(step)                # or `end(stopped_at=step)`
 
 # Invariants
 
 - All ranks begin from the same step, and get the same action for each step.
 - When the run goes back, the framework's later steps are abandoned with ours.
 - A stopped job never looks finished: it exits with the code of a signal, unless the script has
-  shown that it knows of the stop (`unfinished.py`).
+  said beforehand that it handles the stop.
 - Ctrl-C is a stop signal only from `start` until the end of the job.
 """
 
@@ -31,12 +31,12 @@ from typing import Any, NamedTuple, NoReturn, Protocol
 
 from tierkeep._base._advice import WayIn
 from tierkeep._base._facts import Restored
-from tierkeep._job import decisions, unfinished
+from tierkeep._job import decisions
 from tierkeep._job.decisions import Action, Origin
 from tierkeep._job.finder import Finder
 from tierkeep._job.native import NativeRecord, NativeSteps, RollbackPoint, Start
 from tierkeep._job.parts import HasParts
-from tierkeep._job.unfinished import Stop, Unfinished
+from tierkeep._job.signals import Stop
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._request import Request
 from tierkeep._run import _rollback, _stop
@@ -76,7 +76,7 @@ class Job(Finder):
     Args:
         way_in: messages suggest fixes in the form that its users can apply.
         framework: how the warning about objects that the state lacks treats this framework.
-        stop: gets the outcome, for a callback that outlives the job.
+        stop: for a callback that outlives the job. It gets the outcome.
         is_own_loop: the script decides when to restore and to close, so there is no `start`. It may
             handle a stop itself, by calling `stop_requested`.
         can_skip: the integration leaves out the data of `Facts.skipped_steps` (`loaders/skip.py`).
@@ -295,10 +295,7 @@ class Job(Finder):
     def stop(self, step: int, then: Callable[[], None] = lambda: None) -> NoReturn:
         """Stores `step`, which the integration has saved, calls `then`, and exits."""
         received = _stop.first_signal()
-        self._session.status.leave_to_job()
-        if self._session.world_size > 1:
-            _stop.ignore_repeats()  # torchrun signals all ranks when the first one exits.
-        self._restorer.facts.expects_metric = False  # The first evaluation may be yet to come.
+        self._begin_stop()
         if _is_interactive_ctrl_c(received):
             self._ckpt.wait_all()
             self._schedule.listener.release_ctrl_c()
@@ -308,18 +305,25 @@ class Job(Finder):
         self._session.status.stopped(step)
         _stop.exit_with(decisions.exit_code(received), received or signal.SIGTERM)
 
+    def _begin_stop(self) -> None:
+        self._session.status.leave_to_job()
+        if self._session.world_size > 1:
+            _stop.ignore_repeats()  # torchrun signals all ranks when the first one exits.
+        self._restorer.facts.expects_metric = False  # The first evaluation may be yet to come.
+
     def end(
         self,
         error: BaseException | None = None,
         *,
-        left: Unfinished | None = None,
+        stopped_at: int | None = None,
         then: Callable[[], None] = lambda: None,
     ) -> None:
-        """Closes the job of a framework whose loop returns to the script, also after a stop.
+        """Closes the job. Unlike `stop`, it also does so in a notebook.
 
         Args:
             error: has ended the training. The job then closes within seconds, and raises nothing.
-            left: what a stop has left unfinished. The script must not write it as its result.
+            stopped_at: the saved step at which a signal has cut the training short. The job then
+                exits, if `Stop.exits`.
             then: runs when the newest step is stored.
         """
         if error is not None:
@@ -327,20 +331,20 @@ class Job(Finder):
                 self._closer.abort()
             return
         received = _stop.first_signal()  # Closing forgets a Ctrl-C.
-        self._stop.exit_code = decisions.exit_code(received)
+        if stopped_at is not None:
+            self._begin_stop()
         self._ckpt.close()
         then()
-        if left is not None:
-            self._session.status.stopped(left.step)
-            if _is_interactive_ctrl_c(received):
-                raise KeyboardInterrupt(f"step {left.step} is saved")
-            unfinished.guard(left, self._stop.exit_code)
-        elif received == signal.SIGINT and not (
-            self._is_own_loop and self._schedule.is_stop_checked
-        ):
-            # It came too late to stop the training, and still ends the script.
-            is_interactive = _is_interactive_ctrl_c(received)
-            raise KeyboardInterrupt if is_interactive else SystemExit(self._stop.exit_code)
+        if stopped_at is not None:
+            self._session.status.stopped(stopped_at)
+            exits = self._stop.exits
+        else:  # A Ctrl-C that came too late to stop the training still ends the script.
+            is_handled = self._is_own_loop and self._schedule.is_stop_checked
+            exits = received == signal.SIGINT and not is_handled
+        if exits and _is_interactive_ctrl_c(received):
+            raise KeyboardInterrupt
+        if exits:
+            _stop.exit_with(decisions.exit_code(received), received or signal.SIGTERM)
 
 
 def _is_interactive_ctrl_c(received: int | None) -> bool:
