@@ -84,7 +84,7 @@ def terminate():
     ("form", "every", "firsts", "last_step"),
     [
         (((1, 4), 99), 1, [1, 6, 8], 15),
-        (((1, 4), 99), 3, [1, 5, 9], 15),
+        (((1, 4), 99), 3, [1, 6, 8], 15),
         (((1, 1), 1), 1, [1, 6, 8], 12),
         (((2, 4), 1), 1, [1, 5, 9], 6),
         (((1, 1), 4), 1, [1, 6, 8], 15),
@@ -110,15 +110,15 @@ def test_killed_and_stopped_job_ends_like_the_plain_one(
 
 
 @pytest.mark.parametrize("hides_from", [1, 99])
-def test_second_fit_of_a_trainer_also_stops_at_an_update(run, hides_from):
+def test_second_fit_of_a_trainer_also_stops_at_once(run, hides_from):
     callback = CheckpointCallback(run, every=1, exit_on_stop=False)
     model = fit(((1, 3), hides_from), callback, max_epochs=1)
     model.trainer.fit_loop.max_epochs, model.events = 2, {7: terminate}
     model.trainer.fit(model, model.trainer.train_dataloader)
     assert callback.stopped
     _stop.forget()
-    assert model.seen == list(range(1, 10))
-    assert tierkeep.latest_step(run) == (9 if hides_from == 1 else 12)
+    assert model.seen == list(range(1, 8))
+    assert tierkeep.latest_step(run) == (7 if hides_from == 1 else 9)
 
 
 def test_resume_leaves_the_files_of_a_job_with_uncounted_updates(run, tmp_path):

@@ -176,7 +176,7 @@ def test_gradients_without_a_parameter_are_named(run, caplog):
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore({"model": model}, strict="state")
     assert model[0].weight.grad.any()
-    assert "cannot restore those of model/1.weight" in caplog.text
+    assert "cannot restore those of model/1.bias, model/1.weight" in caplog.text
 
 
 def test_number_of_updates_may_serve_as_the_step(run, caplog):

@@ -30,7 +30,7 @@ _TENSORS = ("local", "sharded")
 
 
 class _Saved(NamedTuple):
-    """What was read for one parameter. Without a tensor, its gradient was zero."""
+    """What was read for one parameter."""
 
     named: Named
     entry: Entry
@@ -94,17 +94,17 @@ def read(
 def _entries(record: Record | None) -> dict[str, Entry]:
     """The saved entries, with markers for their tensors."""
     saved = _markers.children(record.gradients if record else None) or {}
-    return {
-        name: {
-            key: value if key in _TENSORS else without_tensors(value, ())
-            for key, value in (_markers.children(entry) or {}).items()
-        }
-        for name, entry in saved.items()
-    }
+    return {name: _entry(_markers.children(entry)) for name, entry in saved.items()}
+
+
+def _entry(members: dict[str, Any] | None) -> Entry:
+    if members is None:
+        return {"is_zero": True}
+    return {k: v if k in _TENSORS else without_tensors(v, ()) for k, v in members.items()}
 
 
 def _fits(entry: Entry, one: Named, *, is_resized: bool) -> bool:
-    if "is_lost" in entry or tuple(entry["shape"]) != one.param.shape:
+    if "is_lost" in entry or tuple(entry.get("shape", one.param.shape)) != one.param.shape:
         return False
     if "local" not in entry:
         return True
@@ -153,7 +153,7 @@ def _put(live: Gradients, rows: list[_Saved]) -> None:
         elif local is not None:
             own = _like(param, local, entry)
             _set(param, own if sharded is None else sharded + own)
-        elif entry.keys().isdisjoint(_TENSORS):
+        elif "is_zero" in entry:
             _set(param, sys.modules["torch"].zeros_like(param))
             live.note_used([param])
 

@@ -27,6 +27,8 @@ from tierkeep._state.torch._trained import model_of
 
 #: What a checkpoint has of one parameter's gradient (core/FORMAT.md).
 Entry = dict[str, Any]
+#: The value of `Gradients._steps` at an update, with any gradient and its version.
+_Used = tuple[int, "weakref.ref[Any] | None", int]
 
 
 class Named(NamedTuple):
@@ -51,10 +53,11 @@ class Gradients:
         #: The ids of the optimizers' parameters, and the layers that have other parameters.
         self._trained: set[int] = set()
         self._other_layers: list[weakref.ref[Any]] = []
-        #: By the id of a parameter, its gradient at the update: in the newest step, and since.
-        self._used: dict[int, tuple[weakref.ref[Any], int] | None] = {}
-        self._used_since: dict[int, tuple[weakref.ref[Any], int] | None] = {}
-        self._updates = 0
+        #: By the id of a parameter: its last update.
+        self._used: dict[int, _Used] = {}
+        #: The last result of `to_save` that had only zeros, with the ids of their parameters.
+        self._zeros: tuple[list[int], dict[str, Any]] = [], {}
+        self._updates = self._steps = 0
         self._is_hooked = False
         self._add_hook()
 
@@ -74,6 +77,7 @@ class Gradients:
     def watch(self, state: Any) -> None:
         """Call it with the state that training begins with, and if its objects have changed."""
         self._add_hook()
+        self._zeros = [], {}
         self._modules.clear()
         self._optimizers.clear()
         for part in (self.shared, state) if self._is_hooked else ():
@@ -110,16 +114,16 @@ class Gradients:
 
     def note_used(self, params: Iterable[Any]) -> None:
         """No checkpoint needs the gradients that these parameters have now."""
-        used = self._used_since
+        used, now = self._used, self._steps
         for param in params:
             if (gradient := param.grad) is None:
-                used[id(param)] = None
+                used[id(param)] = now, None, 0
             else:
-                used[id(param)] = weakref.ref(_tensors.local(gradient)), _version(gradient)
+                used[id(param)] = now, weakref.ref(_tensors.local(gradient)), _version(gradient)
 
     def end_step(self) -> None:
         """Training has reached a new step."""
-        self._used, self._used_since = self._used_since, {}
+        self._steps += 1
 
     def _others_of(self, layer: Any) -> list[Any]:
         params = attributes(layer).get("_parameters", {}).items()
@@ -133,7 +137,7 @@ class Gradients:
         """The parameters whose gradients no update has used as they are. The second list has those
         whose gradients were changed in place after the update.
         """
-        used = self._used | self._used_since
+        used = {key: one for key, one in self._used.items() if one[0] >= self._steps - 1}
         trained = [list(_params(one)) for one in self.optimizers]
         others = list(self._other_params())
         new, edited = [], []
@@ -143,10 +147,10 @@ class Gradients:
         for param in itertools.chain(others, *trained):
             if (gradient := param.grad) is None:
                 continue
-            seen = used.get(id(param))
-            if seen is None or seen[0]() is not _tensors.local(gradient):
+            _, seen, version = used.get(id(param), (0, None, 0))
+            if seen is None or seen() is not _tensors.local(gradient):
                 new.append(param)
-            elif seen[1] != _version(gradient):
+            elif version != _version(gradient):
                 edited.append(param)
         return list(filter(_has_memory, new)), list(filter(_has_memory, edited))
 
@@ -166,28 +170,34 @@ class Gradients:
             for name, (keys, param) in found.items()
         }
 
-    def to_save(self) -> dict[str, Entry] | None:
-        """None if a checkpoint needs no gradient."""
+    def to_save(self) -> dict[str, Any] | None:
+        """An `Entry` or 0 for each parameter. None if a checkpoint needs no gradient."""
         (new, edited), unreduced = self.changed(), _fsdp2.unreduced(self.sharded)
-        if not (new or edited or unreduced):
-            return None
         # For all of them together, because one rank's part of a single gradient may well be zero.
-        has_values = not _are_zero(param.grad for param in edited)
-        stored = set(map(id, new + edited if has_values else new))
-        changed, entries, seen = stored.union(map(id, edited)), {}, set()
-        for name, (_, param, _) in self.named().items():
-            if (key := id(param)) in seen:
-                continue
-            seen.add(key)
-            entry = _form(param.grad) if key in changed else {}
+        zeros = list(map(id, edited)) if _are_zero(param.grad for param in edited) else []
+        stored = set(map(id, new if zeros else new + edited))
+        if stored or unreduced:
+            return self._entries(stored, set(zeros), unreduced)
+        if zeros and zeros != self._zeros[0]:
+            self._zeros = zeros, self._entries(stored, set(zeros), unreduced)
+        return self._zeros[1] if zeros else None
+
+    def _entries(
+        self, stored: set[int], zeros: set[int], unreduced: dict[int, Any]
+    ) -> dict[str, Any]:
+        entries: dict[str, Any] = {}
+        firsts = {id(one.param): (name, one.param) for name, one in reversed(self.named().items())}
+        for key, (name, param) in firsts.items():
+            entry: Entry = {}
             if key in stored:
                 is_like_param = _placements(param.grad) == _placements(param) != ()
-                entry |= {"sharded": param.grad} if is_like_param else _of_rank(param.grad)
+                entry = {"sharded": param.grad} if is_like_param else _of_rank(param.grad)
+                entry |= _form(param.grad)
             if key in unreduced:
                 own = unreduced[key]
                 entry |= {"is_lost": True} if own is None else _form(own) | entry | _of_rank(own)
-            if entry or param.requires_grad:
-                entries[name] = entry
+            if entry or key in zeros or param.requires_grad:
+                entries[name] = entry or (0 if key in zeros else {})
         return entries
 
 
@@ -226,10 +236,10 @@ def _of_rank(gradient: Any) -> Entry:
 
 def _are_zero(gradients: Iterable[Any]) -> bool:
     """`zero_grad(set_to_none=False)` leaves zeros. This waits once for each device."""
-    torch, bounds = sys.modules["torch"], dict[Any, list[Any]]()
+    torch, groups = sys.modules["torch"], dict[Any, list[Any]]()
     for local in map(_tensors.local, gradients):
-        if local.layout != torch.strided or local.is_complex():
+        if local.layout != torch.strided:
             return False
-        if local.numel():
-            bounds.setdefault(local.device, []).extend(local.detach().aminmax())
-    return not any(torch.stack(some).any() for some in bounds.values())
+        groups.setdefault((local.device, local.dtype), []).append(local)
+    with torch.no_grad():
+        return not any(torch.stack(torch._foreach_norm(one, 1)).any() for one in groups.values())
