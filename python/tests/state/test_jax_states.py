@@ -199,18 +199,13 @@ def test_restoring_a_frozen_dataclass_does_not_modify_the_dict_it_was_built_from
 
 
 @pytest.mark.parametrize(
-    ("create", "warns"),
-    [(list, True), (lambda: nnx.Param(jnp.ones(2)), True), (lambda: {"w": jnp.ones(2)}, False)],
+    "create", [list, lambda: nnx.Param(jnp.ones(2)), lambda: {"w": jnp.ones(2)}]
 )
-def test_restore_warns_if_two_separate_values_were_one_object_when_saved(
-    run, caplog, create, warns
-):
-    state = {"a": create(), "b": create()}
+def test_two_separate_values_that_were_one_object_when_saved_are_joined(run, create):
+    state = {"a": create(), "b": Train(0, create())}
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(state)
-        state["b"] = state["a"]
+        state["b"] = Train(0, state["a"])
         ckpt.save(1, state)
-        ckpt.restore(state)
-        assert "one object" not in caplog.text
-        ckpt.restore({"a": create(), "b": create()})
-    assert ("a and b were one object" in caplog.text) == warns
+        state = ckpt.restore({"a": create(), "b": Train(0, create())}).state
+    assert state["a"] is state["b"].weights

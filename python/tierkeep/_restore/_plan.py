@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from tierkeep._base._advice import some
-from tierkeep._restore import _merge, _rename, _resize, _training_state
+from tierkeep._restore import _aliases, _merge, _rename, _resize, _training_state
 from tierkeep._restore._builder import Builder, Make, Source, collector_paused
 from tierkeep._restore._containers import Containers
 from tierkeep._restore._context import Context, Job
@@ -25,14 +25,14 @@ from tierkeep._restore._loads import Loads
 from tierkeep._restore._objects import Objects
 from tierkeep._restore._saved_shards import SavedShards
 from tierkeep._restore._trainable import Repeats
-from tierkeep._state import _jax, _markers, _nnx, _script, _tree
+from tierkeep._state import _markers, _script
 from tierkeep._state._paths import Exclude, Include, Keys, place
 from tierkeep._state._rng import Rng, imported_states
 from tierkeep._state.torch import _fsdp1
 from tierkeep._state.torch._addresses import Surroundings
 from tierkeep._state.torch._data_position import WorldSizes
 from tierkeep._state.torch._placement import Placement, param_devices
-from tierkeep._tierkeep import Found, split_path
+from tierkeep._tierkeep import Found
 
 
 class RestoreOptions(NamedTuple):
@@ -145,13 +145,6 @@ class Plan:
         self.optimizers.finish()
         for rest in self.context.last:
             rest()
-        for paths in self.record.aliases if self.record else ():
-            if _are_separated(*(_tree.at(state, tuple(split_path(path))) for path in paths)):
-                self.context.differences.warnings.append(
-                    f"{paths[0]} and {paths[1]} were one object when they were saved, and are two "
-                    "now. If the training changes it in place, join them again after restore"
-                )
-                break
         return state
 
     def report(self) -> None:
@@ -162,15 +155,6 @@ class Plan:
                 "values instead. Create the objects before restore"
             )
         self.context.differences.warn()
-
-
-def _are_separated(one: Any, other: Any) -> bool:
-    """Whether these are two mutable containers. JAX programs do not change their dicts in place."""
-    if one is other or type(one) is not type(other):
-        return False
-    if type(one) in (*_tree.DICTS, *_tree.SEQUENCES, set):
-        return not any(_jax.is_array(leaf) for _, leaf in _tree.leaves(one, tensors=False))
-    return _nnx.is_mutable(one)
 
 
 @collector_paused()
@@ -228,6 +212,8 @@ def planned(found: Found, state: Any, options: RestoreOptions) -> tuple[Plan, Ma
         plan, make = plan_of(*_resize.merged(found, job))
     if found.other_ranks and job.is_resized and options.rank == 0:
         _resize.compare_ranks(plan.context, found, state, options.savers, options.strict is True)
+    if record is not None and record.aliases:
+        make = _aliases.joining(plan.context, record.aliases, options.rename, make)
     return plan, functools.partial(plan.finish, make)
 
 

@@ -70,6 +70,14 @@ def new_path(path: str, how: Rename) -> str:
     return path if old is None else how[old] + path[len(old) :]
 
 
+def new_path_if_known(path: str, how: Rename | None) -> str:
+    """The path of any value after the renaming. A function need only know those of tensors."""
+    try:
+        return path if how is None else new_path(path, how)
+    except LookupError:
+        return path
+
+
 def tensors(saved: Any, path: str = "") -> Iterator[tuple[str, _markers.Tensor]]:
     """Every tensor of a tree, with its path. A tied tensor comes once for each of its paths."""
     if isinstance(saved, _markers.Object | _markers.Foreign):
