@@ -179,37 +179,11 @@ def test_script_that_freezes_other_layers_keeps_its_edit(run):
     assert Script(Plan()).run(run, 5).trains() == [True, False, True]
 
 
-@pytest.mark.parametrize("is_wrapped", [False, True])
-@pytest.mark.parametrize(
-    ("setup", "training", "in_eval_mode"),
-    [
-        ("", "0.after.0", "0.after.0"),
-        ("", "freeze:0 0", "0 0.after 0.after.0 0.after.1"),
-        ("freeze:0 0", "train:0", ""),
-        ("freeze:0", "0", ""),
-        ("", "0", ""),
-        ("", "freeze:0 all", ""),
-        ("", "freeze:0 0 1 2", ""),
-        ("all", "train:all 0.after.0", "0.after.0"),
-        ("all", "train:all all", ""),
-    ],
-)
-def test_resume_repeats_modes_but_no_evaluation(run, setup, training, in_eval_mode, is_wrapped):
-    def do(actions: str) -> None:
-        for verb, _, name in (action.rpartition(":") for action in actions.split()):
-            layer = model.get_submodule(name.replace("all", ""))
-            layer.requires_grad_(False) if verb == "freeze" else layer.train(verb == "train")
-
-    for step in (1, 2, 3):
-        model = Script(Plan()).model
-        do(setup)
-        if setup == "all" and step > 1:
-            model.train()
-        state = {"model": nn.ModuleDict({"module": model}) if is_wrapped else model}
-        with tierkeep.Checkpointer(run, check_state=False) as ckpt:
-            for _ in ckpt.loop(state, step):
-                do(training if step == 1 else "")
-    assert [name for name, one in model.named_modules() if not one.training] == in_eval_mode.split()
+def test_modes_resume_under_a_new_wrapper(run):
+    Script(Plan(freezes=2)).run(run, 3)
+    script = Script(Plan())
+    script.state()["model"] = nn.ModuleDict({"module": script.model})
+    assert [layer.training for layer in script.run(run, 3).model] == [True, False, True]
 
 
 def test_layer_without_a_mode_resumes(run):

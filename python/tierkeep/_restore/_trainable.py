@@ -13,6 +13,7 @@ from tierkeep._restore import _rename
 from tierkeep._state import _markers, _tree
 from tierkeep._state._paths import Exclude, Keys, place
 from tierkeep._state.torch import _masks, _optimizers, _reach, _trainable
+from tierkeep._state.torch._modes import MODE, layers_of
 from tierkeep._state.torch._reach import Param
 from tierkeep._state.torch._trainable import FLAGS, STATISTICS, Changes, Trainable
 
@@ -28,6 +29,8 @@ class Repeats:
         self._late: dict[str, bool] = {}
         self._switched: dict[str, bool] = {}
         self._groups: dict[str, int] = {}
+        self._switched_modes: dict[str, bool] = {}
+        self._modes: list[tuple[Any, bool]] = []
         #: The parameters that `finish` has frozen.
         self.frozen: list[Any] = []
 
@@ -41,8 +44,11 @@ class Repeats:
             for path, one in _reach.pruned_params(modules).items():
                 if path in paths and not exclude.covers(one.keys):
                     _masks.remove(one.layer, one.name, self._undo)
-        self._switches.update(_trainable.switches(modules))
-        changes = changes or self._of_lacking_groups(tree, optimizers)
+        layers = dict(layers_of(modules))
+        self._switches.update(_trainable.switches(modules) | layers)
+        self._prepare_modes(layers, changes.get("modes", {}), exclude)
+        if self._trainable.adds_groups and changes.keys() <= {"modes"}:
+            changes = self._of_lacking_groups(tree, optimizers)
         for name, kept in (("late", self._late), ("switched", self._switched)):
             for saved, on in changes.get(name, {}).items():
                 path = self._live_path(saved)
@@ -56,9 +62,23 @@ class Repeats:
                     self._add_group(optimizer, [self._live_path(path) for path in paths])
                 self._groups[place(keys)] = max(len(optimizer.param_groups) - len(added), 1)
 
+    def _prepare_modes(self, layers: dict[str, Param], saved: Changes, exclude: Exclude) -> None:
+        switched = {self._live_path(path): on for path, on in saved.get("switched", {}).items()}
+        in_eval_mode = set(map(self._live_path, saved.get("eval", ())))
+        for path, one in layers.items():
+            mode = switched.get(path, path not in in_eval_mode)
+            # Training has not switched the others, so a layer in another mode now is an edit.
+            applies = path in switched or ("eval" in saved and mode == one.layer.training)
+            if applies and not exclude.covers(one.keys):
+                self._modes.append((one.layer, mode))
+        self._switched_modes |= switched
+
     def finish(self, *, sets_switches: bool) -> str | None:
         """Call it after the restore has succeeded. Returns a line about what it has switched."""
         self._trainable.resume(self._late, self._switched, self._groups)
+        if sets_switches:
+            old = {at: on for at, on in self._switched.items() if self._switches[at].name == MODE}
+            self._trainable.modes.resume(old | self._switched_modes, self._modes)
         paths: dict[bool, list[str]] = {True: [], False: []}
         for path, on in self._switched.items() if sets_switches else ():
             if _trainable.is_on(switch := self._switches[path]) == on:
@@ -73,10 +93,7 @@ class Repeats:
         return f"the restore {' and '.join(done)}, as training had done" if done else None
 
     def _renamed(self, path: str) -> str:
-        # A function need only know the paths of tensors.
-        with contextlib.suppress(LookupError):
-            return path if self._rename is None else _rename.new_path(path, self._rename)
-        return path
+        return _rename.new_path_if_known(path, self._rename)
 
     def _live_path(self, saved: str) -> str:
         return path if (path := self._renamed(saved)) in self._switches else saved

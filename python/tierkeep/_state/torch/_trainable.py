@@ -1,7 +1,7 @@
 """`Trainable`: records how training has changed which parameters train.
 
-Training may freeze or unfreeze parameters, switch the mode of layers, remove pruning masks, and add
-groups to an optimizer. The code that did so does not run again after a resume, so
+Training may freeze or unfreeze parameters, remove pruning masks, add groups to an optimizer, and
+switch the mode of layers (`_modes.py`). The code that did so does not run again after a resume, so
 `_restore/_trainable.py` repeats its effect.
 
 # Invariants
@@ -10,22 +10,21 @@ groups to an optimizer. The code that did so does not run again after a resume, 
   script sets it, even if a person has edited that script.
 - A new run's setup lasts until its training begins, because it may follow the call of `restore`.
 - A script that freezes everything has finished training, and that is not recorded.
-- An eval mode that may be due to an evaluation is not recorded.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
 from typing import Any
 
+from tierkeep._base import _changes
 from tierkeep._state._paths import Keys, place
-from tierkeep._state.torch import _reach, _wrappers
+from tierkeep._state.torch import _reach
+from tierkeep._state.torch._modes import MODE, Modes
 from tierkeep._state.torch._reach import Param, Reach
 
 #: Lightning freezes the statistics of a normalization layer together with its parameters.
 STATISTICS = "track_running_stats"
-MODE = "training"
-#: The switches that are attributes of a layer.
+#: The switches that are attributes of a layer. Only release 0.4 has recorded modes among them.
 FLAGS = (STATISTICS, MODE)
 
 #: The member `trainable` of a checkpoint's record (core/FORMAT.md).
@@ -33,16 +32,11 @@ Changes = dict[str, dict[str, Any]]
 
 
 def switches(modules: dict[Keys, Any]) -> dict[str, Param]:
-    """Each parameter and each layer's `FLAGS`, by path."""
+    """Each parameter and each layer's `STATISTICS`, by path."""
     found = _reach.named_params(modules)
     for path, one in list(found.items()):
         if STATISTICS in vars(one.layer) and path.endswith(one.name):
             found[path.removesuffix(one.name) + STATISTICS] = one._replace(name=STATISTICS)
-    for keys, module in modules.items():
-        for path, layer in module.named_modules():
-            [plain] = _wrappers.plain([name := f"{path}.{MODE}".removeprefix(".")])
-            if hasattr(layer, MODE):  # `torch.jit.freeze` removes it.
-                found[f"{place(keys)}/{plain}"] = Param((*keys, name), layer, MODE)
     return found
 
 
@@ -51,24 +45,12 @@ def is_on(switch: Param) -> bool:
     return bool(switch.value if switch.name in FLAGS else switch.value.requires_grad)
 
 
-def _in_eval_mode(layers: Iterable[Any], *, is_top: bool = True) -> Iterator[Any]:
-    """The outermost modules in eval mode, apart from single layers within a model."""
-    for layer in layers:
-        if getattr(layer, MODE, True):
-            yield from _in_eval_mode(layer.children(), is_top=False)
-        elif is_top or any(True for _ in layer.children()):
-            yield layer
-
-
-def _trains(module: Any, *, recurse: bool = True) -> bool:
-    return any(param.requires_grad for param in module.parameters(recurse=recurse))
-
-
 class Trainable:
     """The record of one Checkpointer."""
 
-    def __init__(self, reach: Reach) -> None:
+    def __init__(self, reach: Reach, changes: _changes.Changes) -> None:
         self._reach = reach
+        self.modes = Modes(reach, changes)
         #: The value of each switch, and the number of each optimizer's groups, after the setup.
         self._first: dict[str, bool] = {}
         self._groups: dict[str, int] = {}
@@ -88,14 +70,16 @@ class Trainable:
         self._reach.follow(state)
         self.in_setup |= is_new_run and self._outline is None
         self._pruned |= _reach.pruned_params(self._reach.modules()).keys() - self._first.keys()
-        self._first = self._as_set_up() | self._first
-        for keys, optimizer in self._reach.optimizers(state).items():
+        self._first = self._now() | self._first
+        for keys, optimizer in (optimizers := self._reach.optimizers(state)).items():
             self._groups.setdefault(place(keys), len(optimizer.param_groups))
+        self.modes.look()
+        self.modes.watch(optimizers.values())
 
     def end_setup(self) -> None:
         """Call it when training begins, or else after its first update or step."""
         if self.in_setup:
-            self.in_setup, now = False, self._as_set_up()
+            self.in_setup, now = False, self._now()
             self._late = {path: on for path, on in now.items() if self._first.get(path, on) != on}
             self._first |= now
 
@@ -114,57 +98,26 @@ class Trainable:
         layers, optimizers = self._reach.layers(), self._reach.optimizers(state)
         params = [p for one in layers for _, p in one._parameters.items()]  # noqa: SLF001
         trains = [param.requires_grad for param in params if param is not None]
-        flags = [(own.get(STATISTICS), own.get(MODE)) for own in map(vars, layers)]
+        flags = [vars(layer).get(STATISTICS) for layer in layers]
         masks = _reach.pruned_params(self._reach.modules()).keys() if self._pruned else ()
         unpruned = dict.fromkeys(sorted(self._pruned.difference(masks)), True)
         sizes = {at: [len(g["params"]) for g in one.param_groups] for at, one in optimizers.items()}
         if (outline := (trains, flags, sizes, unpruned)) != self._outline:
             self._outline, now = outline, self._now()
-            self._first = self._as_set_up() | self._first
+            self._first = now | self._first
             switched = {path: on for path, on in now.items() if self._first[path] != on}
             changes: Changes = {
                 "late": self._late,
-                "switched": self._lasting(switched) if any(trains) else self._switched(),
+                "switched": switched if any(trains) else self._changes.get("switched", {}),
                 "unpruned": unpruned,
                 "groups": self._added_groups(optimizers),
             }
             self._changes = {name: part for name, part in changes.items() if part}
-        return self._changes
+        self.modes.watch(optimizers.values())
+        return self._changes | ({"modes": modes} if (modes := self.modes.record()) else {})
 
     def _now(self) -> dict[str, bool]:
         return {path: is_on(one) for path, one in switches(self._reach.modules()).items()}
-
-    def _switched(self) -> dict[str, bool]:
-        return self._changes.get("switched", {})
-
-    def _as_set_up(self) -> dict[str, bool]:
-        """`_now`, but a model in eval mode that has parameters to train will be switched."""
-        return self._now() | dict.fromkeys(self._modes(filter(_trains, self._evaluated())), True)
-
-    def _lasting(self, switched: dict[str, bool]) -> dict[str, bool]:
-        """`switched` without the effects of an evaluation. The eval mode of a part of a model
-        lasts if training has frozen that part, and the rest is in train mode.
-        """
-        modules = self._reach.modules()
-        frozen = {id(p.value) for at, p in _reach.named_params(modules).items() if at in switched}
-        parts = (
-            part
-            for part in self._evaluated()
-            if _trains(part) or frozen.isdisjoint(map(id, part.parameters()))
-        )
-        is_training = any(_trains(x, recurse=False) and x.training for x in self._reach.layers())
-        unknown = self._modes(parts if is_training else modules.values())
-        earlier = {path: on for path, on in self._switched().items() if on and path in unknown}
-        return earlier | {path: on for path, on in switched.items() if on or path not in unknown}
-
-    def _evaluated(self) -> Iterator[Any]:
-        return _in_eval_mode(self._reach.modules().values())
-
-    def _modes(self, parts: Iterable[Any]) -> set[str]:
-        """The paths of the modes of all layers in `parts`."""
-        ids = {id(layer) for part in parts for layer in part.modules()}
-        found = switches(self._reach.modules()) if ids else {}
-        return {path for path, one in found.items() if one.name == MODE and id(one.layer) in ids}
 
     def _added_groups(self, optimizers: dict[Keys, Any]) -> dict[str, list[list[str]]]:
         found = {}
