@@ -10,12 +10,13 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 from typing import Any
 
 from tierkeep._base import _advice
 from tierkeep._base._advice import some
-from tierkeep._restore import _arguments, _reached
+from tierkeep._restore import _arguments, _nested, _reached
 from tierkeep._restore._context import Context
 from tierkeep._restore._loads import Load, Stage
 from tierkeep._restore._modules import ModulePlan
@@ -124,9 +125,12 @@ class Objects:
         elif is_scaler and getattr(tree, "entries", None) == [] and now:
             context.last.append(lambda: _stateful.keep_scaler(live, where))
         elif type(live).__module__.startswith("tierkeep."):
-            make = _arguments.planned(context, tree, now, keys)
-            load = Load(where, live, Stage.ADAPTER, lambda: _stateful.load(live, make(), where))
-            context.loads.add(load)
+            like = live.tierkeep_template(tree) if hasattr(live, "tierkeep_template") else now
+            make = _arguments.planned(context, tree, like, keys)
+            put = functools.partial(_stateful.load, live, where=where)
+            if like and like is not now:
+                put = functools.partial(_nested.load, context.loads, live, loader=put)
+            context.loads.add(Load(where, live, Stage.ADAPTER, lambda: put(make())))
         else:
             is_known = _data_position.is_loader(live) or _rates.is_scheduler(live)
             if not is_known and (shared := _sharing(now, keys)):

@@ -66,6 +66,8 @@ class Start:
         _compat.check_trainer(_host.PACKAGE, trainer, writers_of(trainer))
         self.ckpt = best_model.open_run(of_run, *_best.ranking_of(trainer))
         self.job = Job(self.ckpt, way_in, framework=framework_of(trainer), stop=stop, can_skip=True)
+        self.modes = edits.modes_of(self.job)
+        self.modes.will_begin = self.modes.is_between_steps = True
         limits = trainer.max_steps, trainer.max_epochs
         self.rules = StopRules(_host.EarlyStopping, limits, hook_owners(trainer))
         named = None if way_in is WayIn.ATTACHED else of_run.get("stop_signals")
@@ -216,6 +218,14 @@ class Start:
         rest.loaders.put_back(rest.at_epoch_start)
         Rng().load_state_dict(self._rng)
         self._rng, rest.at_epoch_start = None, False
+
+    def around_train_start(self, call_hooks: Callable[[], None]) -> None:
+        """A run calls `on_train_start` only once, so a resume undoes what the hooks do to the modes
+        of layers and to metrics.
+        """
+        call_hooks()
+        self.modes.begin()
+        self.rest.metrics.put_back()
 
     def repeat_end(self, keeper: object, put_files_back: Callable[[], None]) -> None:
         """Lightning skips `on_train_end` if no step is left. But that hook comes after the last

@@ -7,13 +7,14 @@ the dict as they know it.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Collection
 from typing import Any
 
 from tierkeep._job import overrides
 from tierkeep._job.patches import replaced
 from tierkeep._run.checks.base import Framework
-from tierkeep._state import _markers
+from tierkeep._state import _encoded, _markers
 from tierkeep._state._paths import Keys
 from tierkeep._state.torch import _ddp
 from tierkeep.errors import InvalidError
@@ -130,18 +131,7 @@ class LightningState:
         """
         if not self.begun:
             return {}
-        # The model is only in the dict for hooks that look at it.
-        is_seen = _is_seen(self._trainer)
-        model = self._trainer.lightning_module.state_dict() if is_seen else {}
-        with replaced(self, step_of_script=self.step_of_script):  # This dump is for no file.
-            dump = _dump_live(self._trainer, dict(model), is_seen)
-        dump.pop(_own_files.MARK, None)
-        dump.pop("optimizer_states")
-        weights = dump["state_dict"]
-        if weights.keys() == model.keys() and all(weights[k] is model[k] for k in model):
-            del dump["state_dict"]  # No hook has replaced them, as WeightAveraging does.
-        dump = without_code(dump, self._allow_pickle, self._warned)
-        dump["callbacks"] = {_text(key): state for key, state in dump["callbacks"].items()}
+        dump = self._dump()
         averaging = (one for one in dump["callbacks"].values() if isinstance(one, dict))
         for state in (
             *dump.get("lr_schedulers", ()),
@@ -165,6 +155,32 @@ class LightningState:
         if self.draws.states:
             dump[_markers.PER_RANK]["draws"] = self.draws.states
         return {**dump, "at_epoch_start": self.at_epoch_start, "orders": []}
+
+    def tierkeep_template(self, saved: Any) -> dict[str, Any]:
+        """The live form of those entries of `saved` that contain objects, which a restore fills."""
+        entries = (_markers.children(saved) or {}).items()
+        names = {name for name, one in entries if any(_markers.find(one, _is_saved_object))}
+        configs = self._trainer.lr_scheduler_configs
+        like = {"lr_schedulers": [config.scheduler.state_dict() for config in configs]}
+        if names - {*like, _markers.PER_RANK}:
+            with contextlib.suppress(Exception):  # A hook may need the results of training steps.
+                like = self._dump()
+        return {name: one for name, one in like.items() if name in names}
+
+    def _dump(self) -> dict[str, Any]:
+        # The model is only in the dict for hooks that look at it.
+        is_seen = _is_seen(self._trainer)
+        model = self._trainer.lightning_module.state_dict() if is_seen else {}
+        with replaced(self, step_of_script=self.step_of_script):  # This dump is for no file.
+            dump = _dump_live(self._trainer, dict(model), is_seen)
+        dump.pop(_own_files.MARK, None)
+        dump.pop("optimizer_states")
+        weights = dump["state_dict"]
+        if weights.keys() == model.keys() and all(weights[k] is model[k] for k in model):
+            del dump["state_dict"]  # No hook has replaced them, as WeightAveraging does.
+        dump = without_code(dump, self._allow_pickle, self._warned)
+        dump["callbacks"] = {_text(key): state for key, state in dump["callbacks"].items()}
+        return dump
 
     def _for_the_end(self) -> dict[str, Any]:
         """The hooks that follow the last save, which `export` names."""
@@ -232,6 +248,10 @@ class LightningState:
         finally:
             # Also drops what `fit(ckpt_path=...)` has loaded, because the run's own state is newer.
             _compat.set_loaded_checkpoint(trainer, {})
+
+
+def _is_saved_object(saved: Any) -> bool:
+    return type(saved) is _markers.Object or _encoded.kind_of(saved) is _encoded.State
 
 
 def writers_of(trainer: Any) -> list[Any]:
