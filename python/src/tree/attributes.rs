@@ -9,14 +9,15 @@ use std::{
     sync::Arc,
 };
 
-use pyo3::prelude::*;
+use pyo3::{
+    prelude::*,
+    types::{PyDict, PyList, PyTuple},
+};
 use tierkeep::state::{Memory, TensorSpec, region::path_of, value::Value};
 
-use super::Form;
+use super::{Form, join_path};
 use crate::address::ByAddress;
 
-/// A restore only warns about aliases, so it needs no complete list.
-const ALIASES_MAX: usize = 256;
 pub(super) const RECORD_TYPE: &str = "tierkeep._merge:Gap";
 const RECORD_KEY: &str = "tierkeep:script";
 const RECORD_FIELD: &str = "tierkeep_script_";
@@ -33,6 +34,8 @@ pub(super) struct Attributes {
     /// The first path of each container. The reference keeps other objects from getting its address.
     containers: HashMap<usize, (String, Py<PyAny>), ByAddress>,
     aliases: Vec<[String; 2]>,
+    /// The packed values, which the walk does not enter, with their paths and their containers' addresses.
+    pub(super) packed: Vec<(String, Py<PyAny>, Vec<usize>)>,
     /// Only then is a record added. The trees of adapters that store files have no objects and no record.
     has_objects: bool,
 }
@@ -60,9 +63,46 @@ impl Attributes {
     pub(super) fn add_container(&mut self, path: &str, container: &Bound<'_, PyAny>) {
         match self.containers.entry(container.as_ptr() as usize) {
             Entry::Vacant(new) => _ = new.insert((path.into(), container.clone().unbind())),
-            Entry::Occupied(_) if self.aliases.len() >= ALIASES_MAX => {}
             Entry::Occupied(first) => self.aliases.push([first.get().0.clone(), path.into()]),
         }
+    }
+
+    /// Adds the containers inside packed values that the walk has met at another path.
+    pub(super) fn search_packed(&mut self, py: Python<'_>) -> PyResult<()> {
+        for (path, value, inner) in std::mem::take(&mut self.packed) {
+            if inner.iter().any(|address| self.containers.contains_key(address)) {
+                self.search(&path, &mut Vec::new(), value.bind(py))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// `keys` lead from the packed value at `path` to `outer`.
+    fn search<'py>(
+        &mut self,
+        path: &str,
+        keys: &mut Vec<Bound<'py, PyAny>>,
+        outer: &Bound<'py, PyAny>,
+    ) -> PyResult<()> {
+        let py = outer.py();
+        let is_dict = outer.is_instance_of::<PyDict>();
+        for (index, item) in outer.try_iter()?.enumerate() {
+            let item = item?;
+            let inner = if is_dict { outer.get_item(&item)? } else { item.clone() };
+            keys.push(if is_dict { item } else { index.into_pyobject(py)?.into_any() });
+            if let Some((first, _)) = self.containers.get(&(inner.as_ptr() as usize)) {
+                let below = join_path(PyList::new(py, keys.iter())?.as_any())?;
+                self.aliases.push([first.clone(), format!("{path}/{below}")]);
+            }
+            if inner.is_instance_of::<PyList>()
+                || inner.is_instance_of::<PyTuple>()
+                || inner.is_instance_of::<PyDict>()
+            {
+                self.search(path, keys, &inner)?;
+            }
+            keys.pop();
+        }
+        Ok(())
     }
 
     pub(super) fn record_in(self, tree: &mut Value) {

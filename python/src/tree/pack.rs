@@ -158,7 +158,7 @@ impl<'py> Walk<'_, 'py> {
         }
         let mut measure = Encoder::new(self, None, bytes_tag);
         let is_plain = measure.value(object, depth).is_some();
-        let Encoder { mut size, is_estimate, .. } = measure;
+        let Encoder { mut size, is_estimate, inner, .. } = measure;
         self.check_count(size.values)?;
         self.check_packed_bytes(size.bytes)?;
         if !is_plain || size.bytes < PACKED_BYTES_MIN {
@@ -180,6 +180,9 @@ impl<'py> Walk<'_, 'py> {
             size = encoder.size;
             self.packed = packed;
             self.check_packed_bytes(size.bytes)?;
+        }
+        if !inner.is_empty() && !self.in_object && !self.in_record {
+            self.attributes.packed.push((self.path.clone(), object.clone().unbind(), inner));
         }
         self.usage.values += size.values;
         self.packed.bytes += size.bytes;
@@ -245,12 +248,14 @@ struct Encoder<'a, 'py> {
     open: Vec<*mut ffi::PyObject>,
     /// The sizes of large containers by identity and depth, so that a shared one is measured once.
     measured: HashMap<(*mut ffi::PyObject, usize), Size>,
+    /// The addresses of the containers inside the value, apart from tuples.
+    inner: Vec<usize>,
 }
 
 impl<'a, 'py> Encoder<'a, 'py> {
     fn new(walk: &'a Walk<'a, 'py>, out: Option<&'a mut Packed>, bytes_tag: u8) -> Self {
-        let (size, open, measured) = Default::default();
-        Self { walk, out, bytes_tag, size, is_estimate: false, open, measured }
+        let (size, open, measured, inner) = Default::default();
+        Self { walk, out, bytes_tag, size, is_estimate: false, open, measured, inner }
     }
 
     #[inline]
@@ -344,6 +349,10 @@ impl<'a, 'py> Encoder<'a, 'py> {
         }
         if self.open.contains(&identity) {
             return None;
+        }
+        if self.out.is_none() && !self.open.is_empty() && !object.is_exact_instance_of::<PyTuple>()
+        {
+            self.inner.push(identity as usize);
         }
         self.open.push(identity);
         self.children(object, depth + 1)?;

@@ -85,6 +85,7 @@ impl<'a, 'py> Walk<'a, 'py> {
     }
 
     pub(super) fn done(mut self, mut tree: Value) -> PyResult<Walked> {
+        self.attributes.search_packed(self.py)?;
         std::mem::take(&mut self.attributes).record_in(&mut tree);
         self.reserve_for_save()?;
         self.cache.tidy(self.tensors.len());

@@ -81,7 +81,7 @@ class Job(Finder):
             handle a stop itself, by calling `stop_requested`.
         can_skip: the integration leaves out the data of `Facts.skipped_steps` (`loaders/skip.py`).
         begins_later: the integration calls `begin_steps`, because its framework or its script may
-            clear the gradients between the restore and the first step.
+            clear the gradients or call `train()` between the restore and the first step.
     """
 
     def __init__(
@@ -111,7 +111,9 @@ class Job(Finder):
         self.changes = self._session.changes
         #: Collects a report from each rank, and gives all ranks the same answer.
         self.decide = self._session.decide
-        #: Gives the parameters their restored gradients.
+        #: Records whether each layer is in train or eval mode.
+        self.modes = self._session.trainable.modes
+        #: Puts the restored gradients and modes back.
         self.begin_steps = self._restorer.begin_steps
         #: Checks a value of `rollback_to`, and returns the request for `find`.
         self.rollback = self._restorer.parse_rollback

@@ -181,7 +181,7 @@ class Restorer:
         self.gradients = Gradients(session.changes)
         #: Gives the restored gradients to their parameters.
         self._put_gradients: Callable[[], None] | None = None
-        #: Whether the job will call `begin_steps`. If not, a restore does.
+        #: Whether the job will call `begin_steps`. If not, a restore puts everything back at once.
         self.begins_later = False
         self.script = Script(session.rank, session.world_size, session.trainable, self.gradients)
         self.new_settings = NewSettings(self.script, session.rank, session.world_size)
@@ -262,7 +262,7 @@ class Restorer:
                 if found is not None and self._session.status.is_automatic:
                     self._session.status.resumed(found.step)
             if not self.begins_later:
-                self.begin_steps()
+                self._put_back()
         return restored
 
     @contextlib.contextmanager
@@ -330,7 +330,13 @@ class Restorer:
 
     def begin_steps(self) -> None:
         """Ends a restore, after whatever set-up the script does before its first step."""
-        put, self._put_gradients, self.begins_later = self._put_gradients, None, False
+        self.begins_later = False
+        self._session.trainable.modes.end_setup()
+        self._put_back()
+
+    def _put_back(self) -> None:
+        self._session.trainable.modes.put_back()
+        put, self._put_gradients = self._put_gradients, None
         if put is not None:
             put()
 

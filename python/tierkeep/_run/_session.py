@@ -118,7 +118,7 @@ class Session:
         #: The size of the state that `restore` was given.
         self.state_bytes = 0
         self.reach = Reach(self.allow_pickle)
-        self.trainable = Trainable(self.reach)
+        self.trainable = Trainable(self.reach, self.changes)
         self.taken_apart = TakenApart(self.allow_pickle)
         self.is_saving = False
         self.is_closing = False

@@ -44,6 +44,7 @@ class Training:
         self.updates.watch(trainer, patches)
         fit_loop, loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
         wrap(fit_loop, "run", self._run)
+        wrap(fit_loop, "on_run_start", start.around_train_start)
         wrap(loop, "on_advance_end", self._end_batch)
         wrap(fit_loop, "on_advance_end", self._end_epoch)
         wrap(loop, "on_run_start", rest.loaders.around_epoch_start)
@@ -56,7 +57,6 @@ class Training:
             wrap(early, _compat.CHECK_EARLY_STOPPING, functools.partial(_check_early, early))
 
     def _run(self, run: Callable[[], None]) -> None:
-        self._start.job.begin_steps()
         run()
         self._start.repeat_end(self._keeper, self._put_newest_back)
 
@@ -100,6 +100,7 @@ class Training:
         is_last = 0 < trainer.max_steps <= trainer.global_step
         is_last |= ends_epoch and 0 < trainer.max_epochs <= trainer.current_epoch + 1
         is_last |= _compat.stops(trainer)
+        self._start.job.modes.is_last = is_last
         if action is Action.SAVE_AND_STOP:
             self.is_cut_short |= not is_last
             is_last = trainer.should_stop = True

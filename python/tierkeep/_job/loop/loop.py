@@ -26,6 +26,7 @@ from tierkeep._job.decisions import Action
 from tierkeep._job.job import Job, Saves
 from tierkeep._job.loop.old_arrays import OldArrays
 from tierkeep._job.parts import parts_of
+from tierkeep._job.patches import replaced
 from tierkeep._run import _abort, _stop
 from tierkeep._run._restorer import FINISHED
 from tierkeep._state import _script
@@ -242,7 +243,8 @@ class Loop:
                 "ckpt.loop again, which restores the newest checkpoint"
             )
         schedule = self._parts.schedule
-        self._job.begin_steps()
+        if self._progress.step == self.start:
+            self._job.begin_steps()
         if self._saves:
             schedule.listener.take_ctrl_c()
             self._parts.closer.left_step.follow(self._note_if_left)
@@ -402,10 +404,12 @@ class Loop:
             return
         action = self._job.after_step(step)
         if action is Action.SAVE_AND_STOP:
-            self._save_last()
+            with replaced(self._job.modes, is_between_steps=True):
+                self._save_last()
             self._job.stop(step)
         if action is Action.SAVE or self._metrics is not None:
-            self._save()
+            with replaced(self._job.modes, is_between_steps=True):
+                self._save()
         elif step == self.start + 1:
             self._progress.values()  # Raises now what a save would raise hours later.
             self._parts.schedule.skip(self._state)
