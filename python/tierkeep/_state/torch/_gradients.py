@@ -173,6 +173,8 @@ class Gradients:
     def to_save(self) -> dict[str, Any] | None:
         """An `Entry` or 0 for each parameter. None if a checkpoint needs no gradient."""
         (new, edited), unreduced = self.changed(), _fsdp2.unreduced(self.sharded)
+        if not (new or edited or unreduced):
+            return None
         # For all of them together, because one rank's part of a single gradient may well be zero.
         zeros = list(map(id, edited)) if _are_zero(param.grad for param in edited) else []
         stored = set(map(id, new if zeros else new + edited))
