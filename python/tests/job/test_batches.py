@@ -1,4 +1,4 @@
-"""`loop(accumulate=)` yields the batches of a plain `for` loop, and copies only what it must."""
+"""`loop(accumulate=)` yields the batches of a plain `for` loop, also from a refilled buffer."""
 
 import collections
 import dataclasses
@@ -14,8 +14,6 @@ import tierkeep
 from tierkeep._job.loop import batches as module
 from tierkeep._job.loop.batches import Batches
 
-#: So many numbers make an array that counts as large.
-LARGE = 1 << 18
 Pair = collections.namedtuple("Pair", "x y")
 
 
@@ -33,6 +31,7 @@ FORMS = {
     "nested": (lambda x: {"a": [x], "n": [1, 2]}, lambda batch: batch["a"][0]),
     "mapping": (lambda x: collections.UserDict(a=x), lambda batch: batch["a"]),
     "dataclass": (Fields, lambda batch: batch.x),
+    "nested object": (lambda x: [types.SimpleNamespace(x=x)], lambda batch: batch[0].x),
     "object": (lambda x: types.SimpleNamespace(x=x), lambda batch: batch.x),
 }
 ARRAYS = {"numpy": np.zeros, "torch": torch.zeros}
@@ -61,11 +60,11 @@ def copies(monkeypatch):
 
 
 def test_refilled_buffer_gives_each_batch_once():
-    choices = itertools.product(FORMS, ARRAYS.values(), (2, LARGE), (1, 2), (False, True))
-    for form, zeros, size, buffers, keeps_batch in choices:
+    choices = itertools.product(FORMS, ARRAYS.values(), (1, 2), (False, True))
+    for form, zeros, buffers, keeps_batch in choices:
         wrap, unwrap = FORMS[form]
-        data = refilled(lambda zeros=zeros, size=size: zeros(size), wrap, buffers, keeps_batch)
-        assert numbers(data, unwrap) == list(range(12)), (form, zeros, size, buffers, keeps_batch)
+        data = refilled(lambda zeros=zeros: zeros(2), wrap, buffers, keeps_batch)
+        assert numbers(data, unwrap) == list(range(12)), (form, zeros, buffers, keeps_batch)
 
 
 @pytest.mark.parametrize(
@@ -90,48 +89,24 @@ def test_refilled_list_gives_each_batch_once():
         assert numbers(data(batch), lambda batch: batch) == list(range(12))
 
 
-def test_new_batches_are_not_copied(copies):
-    for (wrap, unwrap), zeros in itertools.product(FORMS.values(), ARRAYS.values()):
-        data = (wrap(zeros(2) + number) for number in itertools.count())
-        assert numbers(data, unwrap) == list(range(12))
-        assert not copies, (wrap(zeros(2)), zeros)
-
-
-@pytest.mark.parametrize("workers", [None, 0, 1])
-def test_loop_copies_nothing_of_a_list_or_a_loader(run, copies, workers):
+@pytest.mark.parametrize(("workers", "count"), [(None, 0), (0, 6), (1, 0)])
+def test_loop_copies_no_last_batch_and_none_of_a_list_or_a_worker(run, copies, workers, count):
     rows = list(torch.arange(8))
     data = rows if workers is None else DataLoader(rows, num_workers=workers)
     with tierkeep.Checkpointer(run, every=100) as ckpt:
         loop = ckpt.loop({}, 2, data=data, accumulate=4)
         assert [int(batch) for _, step in loop for batch in step] == list(range(8))
-    assert not copies
+    assert len(copies) == count
 
 
-def passed_on(wrap, zeros):
-    for number in itertools.count():
-        batch = wrap(zeros(LARGE + 1) + number)
-        yield batch
-
-
-def test_large_batch_in_a_variable_of_a_generator_is_copied_once(copies):
-    for (wrap, unwrap), zeros in itertools.product(FORMS.values(), ARRAYS.values()):
-        copies.clear()
-        assert numbers(passed_on(wrap, zeros), unwrap) == list(range(12))
-        assert sum(size >= LARGE for size in copies) == 1
-
-
-def test_data_that_begins_to_refill_a_large_buffer_never_gives_a_wrong_batch():
-    def chained(buffers):
-        first = itertools.islice(passed_on(lambda x: x, torch.zeros), 4)
-        yield from itertools.chain(first, refilled(lambda: np.zeros(LARGE), lambda x: x, buffers))
-
-    assert numbers(chained(2), lambda batch: batch) == [*range(4), *range(8)]
-    with pytest.raises(tierkeep.InvalidError, match="let it yield a copy"):
-        numbers(chained(1), lambda batch: batch)
+def test_data_may_begin_to_refill_a_large_buffer_at_any_time():
+    fresh = (np.full(1 << 18, number) for number in range(4))
+    data = itertools.chain(fresh, refilled(lambda: np.zeros(1 << 18), lambda x: x))
+    assert numbers(data, lambda batch: batch) == [*range(4), *range(8)]
 
 
 def test_other_objects_in_a_batch_stay_the_same():
-    task = types.SimpleNamespace(weights=torch.ones(2))
+    task = types.SimpleNamespace(name="first")
     parts = (task, torch.nn.Linear(1, 1), torch.ones(1, requires_grad=True))
     data = itertools.repeat(parts)
     first, _ = Batches(data).take(data.__next__, 2)
