@@ -340,6 +340,47 @@ def test_default_loader_resumes_at_its_batch_without_a_warning(
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self) -> Any:
+        return iter(range(20))
+
+
+@pytest.mark.parametrize("skips", [False, True])
+@pytest.mark.parametrize("data", [range(20), Stream()], ids=["rows", "stream"])
+def test_loader_that_each_evaluation_prepares_keeps_its_own_rows(run, caplog, data, skips):
+    trained = []
+    for stop in (3, 5, 8):
+        acc = accelerator(use_stateful_dataloader=False, use_seedable_sampler=False)
+        _, loader = acc.prepare(nn.Linear(1, 1), torch.utils.data.DataLoader(data, 2))
+        with Keeper(acc, run) as keeper:
+            found = keeper.restore()
+            done = found.step if found else 0
+            for count in (0, 1):
+                valid = acc.prepare(torch.utils.data.DataLoader(data, 4))
+                rest = acc.skip_first_batches(valid, count) if count else valid
+                assert torch.cat(list(rest)).tolist() == list(range(4 * count, 20))
+            batches = iter(acc.skip_first_batches(loader, done) if skips else loader)
+            trained += torch.cat(list(itertools.islice(batches, stop - done))).tolist()
+            keeper.save(stop)
+    assert trained == list(range(16))
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+def test_training_loader_that_is_prepared_after_the_restore_is_reported(run, caplog):
+    for step in (1, 2):
+        assert "is not prepared now" not in caplog.text
+        acc = accelerator()
+        acc.prepare(nn.Linear(1, 1))
+        with Keeper(acc, run) as keeper:
+            keeper.restore()
+            loader = acc.prepare(torch.utils.data.DataLoader(rows(), BATCH))
+            keeper.step(step)
+            batches = iter(loader)
+            next(batches)
+            keeper.save(step)
+    assert "dataloader was saved within an epoch, but is not prepared now" in caplog.text
+
+
 def test_default_loader_that_was_saved_without_a_position_is_reported_once(
     run, caplog, monkeypatch
 ):

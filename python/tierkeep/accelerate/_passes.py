@@ -6,22 +6,25 @@ stateful loader stays there after the script has left the loop, as it does in `s
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import functools
+import itertools
 import logging
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
+from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard, SkipBatchSampler
 
 from tierkeep._job.loaders import skip
 from tierkeep._job.loaders.followed import Followed, Pass, Shared
 from tierkeep._job.loaders.of_accelerate import Place, State
+from tierkeep._state import _markers
 from tierkeep._state._markers import PER_RANK
 from tierkeep._state._types import MISSING
 from tierkeep._state.torch import _data_position
+from tierkeep._tierkeep import Found
+from tierkeep.accelerate._common import numbered
 
 logger = logging.getLogger("tierkeep")
 
@@ -41,8 +44,6 @@ class FollowedPlace(Place):
         self._newest: Pass | None = None
         #: Whether a reader is calling the loader, and so must get Accelerate's own iterator.
         self.is_reading = False
-        #: An earlier result of `state_dict`, which it returns again while this is set.
-        self.earlier: State | None = None
         self._restored_epoch = 0
         #: The steps and the batches that the next pass leaves out.
         self.skipped = 0, 0
@@ -57,22 +58,15 @@ class FollowedPlace(Place):
             shared.changes.patch(kind, "__iter__", _following)
 
     def state_dict(self) -> State:
-        if self.earlier is not None:
-            return self.earlier
         current = self._newest or next(reversed(self._open), None)
         place = current.place() if current and not self._loader.end_of_dataloader else None
         own = self._followed.state_dict(place)
         skip_mark = {"has_skipped": True} if self._has_skipped else {}
         return super().state_dict() | skip_mark | {PER_RANK: _with_state(own, None)}
 
-    def snapshot(self) -> State:
-        """The place now, in a copy that later batches do not change."""
-        self.earlier = None
-        return copy.deepcopy(self.state_dict())
-
     def load_state_dict(self, state: State) -> None:
         super().load_state_dict(state)
-        self._open, self._newest, self.earlier = [], None, None
+        self._open, self._newest = [], None
         self._has_skipped, self._is_restored = state.get("has_skipped", False), True
         if own := state.get(PER_RANK) or self._of_earlier_release(state):
             self._followed.load(_with_state(own, state["place"]))
@@ -107,9 +101,9 @@ class FollowedPlace(Place):
         return self._followed.position is not None
 
     def is_skipped_by(self, other: Any) -> bool:
-        """Whether `other`, which is not prepared, is this loader after `skip_first_batches`."""
+        """Whether `other` is this loader after `skip_first_batches`, and must get its position."""
         has_place = self.is_within_pass or self._overrules_script()
-        return has_place and other.dataset is self._loader.dataset
+        return has_place and _skipped_batches(other, self._loader) is not None
 
     def _overrules_script(self) -> bool:
         """A script's own count of its batches, for `skip_first_batches`, lacks the skipped ones."""
@@ -149,7 +143,7 @@ class FollowedPlace(Place):
     def _begin(self, source: Any) -> Pass:
         followed, position, is_nested = self._followed, self._followed.position, bool(self._open)
         if position is not None and source is not self._loader and not self._overrules_script():
-            skipped = _skipped_batches(source)
+            skipped = _skipped_batches(source, self._loader) or 0
             if skipped not in (position.batches, followed.batches_done()):
                 today = followed.reader.new_epoch(position.epoch)
                 position = dataclasses.replace(today, batches=skipped, start=position.start)
@@ -173,10 +167,35 @@ def _with_state(own: State, state: State | None) -> State:
     return own | {"position": position | {"details": position["details"] | {"state": state}}}
 
 
-def _skipped_batches(loader: Any) -> int:
-    """The argument of the `skip_first_batches` that has returned `loader`."""
-    parts = (loader, loader.batch_sampler, loader.sampler)
-    return max(int(getattr(part, "skip_batches", 0)) for part in parts)
+def _skipped_batches(other: Any, loader: Any) -> int | None:
+    """`count`, if `other` is the result of `skip_first_batches(loader, count)`. That function puts
+    its own sampler around the loader's, or gives the count to a new loader of the same stream.
+    """
+    if other.dataset is not loader.dataset or other.collate_fn is not loader.collate_fn:
+        return None
+    for sampler in (other.batch_sampler, other.sampler):
+        if isinstance(sampler, SkipBatchSampler):
+            is_own = any(
+                sampler.batch_sampler is one for one in (loader.batch_sampler, loader.sampler)
+            )
+            return sampler.skip_batches if is_own else None
+    return (other.skip_batches or None) if other.batch_size == loader.batch_size else None
+
+
+def unprepared(found: Found, count: int) -> list[str]:
+    """The keys of the saved loaders beyond the `count` that are prepared now. A script may prepare
+    a new one for each evaluation.
+    """
+    keys = (numbered("dataloader", index) for index in itertools.count(count))
+    extra = list(itertools.takewhile(lambda key: _markers.at(found.tree, key) is not None, keys))
+    for key in extra if found.rank == 0 else ():
+        if _markers.at(found.tree, key, PER_RANK, "position") is not None:
+            logger.warning(
+                "%s was saved within an epoch, but is not prepared now, so it will begin at its "
+                "first batch. If it has training data, prepare it before the restore",
+                key,
+            )
+    return extra
 
 
 def _following(original: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[Any]]:
