@@ -11,7 +11,7 @@ import pytest
 import safetensors
 import torch
 from comparison.loop.sources import Ahead, Numbered, Wrapper
-from torch.utils.data import ConcatDataset, DataLoader, Dataset, DistributedSampler
+from torch.utils.data import ConcatDataset, DataLoader, Dataset, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import tierkeep
@@ -58,25 +58,62 @@ class Cursor:
         vars(self).update(state)
 
 
-@pytest.mark.parametrize("wrap", [Wrapper, Numbered, Ahead, lambda one: Wrapper(Ahead(one))])
-def test_thin_wrapper_loads_no_skipped_row(run, caplog, wrap):
-    batches(run, 400, wrap(DataLoader(Counted())))
-    for total in (401, 402):
-        rows = Counted()
-        batches(run, total, wrap(DataLoader(rows)))
-        assert min(rows.loaded) == total - 2
+@pytest.mark.parametrize("create", [DataLoader, StatefulDataLoader])
+@pytest.mark.parametrize("wrap", [Wrapper, Numbered, Ahead])
+def test_wrapper_gets_each_real_batch_of_the_epoch(run, caplog, wrap, create):
+    class Noting(Wrapper):
+        def __iter__(self):
+            for batch in self.loader:
+                seen.append(int(batch))
+                yield batch
+
+    for total in (8, 9, 12):
+        seen = []
+        batches(run, total, wrap(Noting(create(range(20)))))
+        assert seen == list(range(total + (wrap is Ahead)))
     assert not warnings(caplog)
 
 
-def test_wrapper_that_takes_its_batches_apart_is_thin_too(run):
-    class Popping(Wrapper):
-        def __iter__(self):
-            return (batch.pop("row") for batch in self.loader)
+def test_prepared_loader_loads_no_skipped_row(run, caplog):
+    from accelerate.data_loader import prepare_data_loader
 
-    for total in (9, 10):
+    for total in (400, 401, 402):
         rows = Counted()
-        found = batches(run, total, Popping(DataLoader(rows, collate_fn=lambda one: {"row": one})))
-    assert (found, rows.loaded) == ([[9]], [8, 9])
+        found = batches(run, total, prepare_data_loader(DataLoader(rows), None, 1, 0))
+    assert (found, rows.loaded) == ([[401]], [400, 401, 402])
+    assert not warnings(caplog)
+
+
+def test_wrapper_around_a_stream_with_a_state_loads_no_skipped_row(run, caplog):
+    class Stream(Counted, Cursor, IterableDataset):
+        at = 0
+
+        def __iter__(self):
+            return map(self.__getitem__, Cursor.__iter__(self))
+
+        def state_dict(self):
+            return {"at": self.at}
+
+    for total in (400, 401, 402):
+        rows = Stream()
+        found = batches(run, total, Wrapper(StatefulDataLoader(rows)))
+    assert (found, rows.loaded) == ([[402]], [402])
+    assert not warnings(caplog)
+
+
+def test_other_order_is_noticed_in_the_tensors_of_any_library(run, caplog):
+    class Tensor:
+        def __init__(self, row):
+            self.numpy = lambda: np.array([row])
+
+        def __array__(self, dtype=None, copy=None):
+            return self.numpy()
+
+    for total, order in ((1, [0, 1, 2, 3]), (2, [0, 1, 2, 3]), (3, [3, 2, 1, 0])):
+        assert not warnings(caplog)
+        batches(run, total, Wrapper(list(map(Tensor, order))))
+    (text,) = warnings(caplog)
+    assert "it does not begin as it did" in text
 
 
 def test_wrapper_that_counts_its_epochs_continues_to(run, caplog):

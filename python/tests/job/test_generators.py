@@ -1,5 +1,7 @@
 """A generator as the data of a loop resumes like the plain script that is never interrupted."""
 
+import collections
+import dataclasses
 import itertools
 import logging
 import queue
@@ -15,6 +17,8 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDa
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import tierkeep
+from tierkeep._job.loaders import data as data_module
+from tierkeep._job.loaders.passes import Follower
 
 TOTAL = 24
 SEEDS = [
@@ -42,17 +46,15 @@ def rows(run, total, data, state=None):
 
 
 class Noisy(Dataset):
-    """It augments without a seed, and notes what it loads."""
+    """It augments without a seed."""
 
     def __init__(self, count):
         self.count = count
-        self.loaded = []
 
     def __len__(self):
         return self.count
 
     def __getitem__(self, index):
-        self.loaded.append(index)
         return index + np.random.default_rng().random() / 2
 
 
@@ -106,13 +108,65 @@ def test_object_that_yields_from_a_loader_resumes_like_the_plain_script(run, cap
     assert not warnings(caplog)
 
 
-def test_generator_that_passes_batches_on_loads_one_skipped_batch(run, caplog):
-    rows(run, 1003, forever(DataLoader(Noisy(10))))
-    for total in (1004, 1005):
-        data = Noisy(10)
-        assert rows(run, total, forever(DataLoader(data))) == [total - 1001]
-        assert data.loaded == [0, total - 1001]
+class Tallying:
+    """It counts the rows that pass through it, and passes the batches on."""
+
+    def __init__(self, loader):
+        self.loader = loader
+        self.seen = collections.Counter()
+
+    def __iter__(self):
+        for batch in self.loader:
+            self.seen.update(batch.tolist())
+            yield batch
+
+
+@pytest.mark.parametrize("create", [DataLoader, StatefulDataLoader])
+@pytest.mark.parametrize("shape", [forever, lambda one: Making(lambda: forever(one))])
+def test_generator_sees_the_rows_that_it_sees_in_the_plain_script(run, caplog, shape, create):
+    def data():
+        seed_all(0)
+        tally = Tallying(create(range(14), 2, shuffle=True))
+        return shape(tally), tally.seen
+
+    for total in (5, 6, 12, 17, TOTAL):
+        (plain, expected), (resumed, seen) = data(), data()
+        start(run, total, resumed)
+        seed_all(0)
+        trained(itertools.islice(plain, total))
+        assert seen == expected
     assert not warnings(caplog)
+
+
+def test_augmentation_without_a_seed_causes_no_warning(run, caplog):
+    found = [
+        row for total in (13, 14, 27) for row in rows(run, total, forever(DataLoader(Noisy(10))))
+    ]
+    assert found == [step % 10 for step in range(27)]
+    assert not warnings(caplog)
+
+
+@pytest.mark.parametrize(("seconds", "lines"), [(0, 1), (3600, 0)])
+def test_slow_resume_names_the_fast_form_once(run, capfd, monkeypatch, seconds, lines):
+    monkeypatch.setattr(data_module, "_SLOW_SECONDS", seconds)
+    monkeypatch.delenv("TIERKEEP_QUIET", raising=False)
+    for total in (13, 14):
+        rows(run, total, forever(DataLoader(range(10))))
+    assert capfd.readouterr().err.count("To skip them, pass a DataLoader itself") == lines
+
+
+@pytest.mark.parametrize("given", [1, 9, 30])
+def test_position_of_an_earlier_release_counts_by_the_place_of_the_loader(run, monkeypatch, given):
+    """After a new batch size, release 0.4.0 had given the generator another number of batches."""
+    saved = Follower.saved
+
+    def as_earlier(self, **options):
+        return dataclasses.replace(saved(self, **options), given=given, began_at=17 - given)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Follower, "saved", as_earlier)
+        rows(run, 17, forever(DataLoader(range(12))))
+    assert rows(run, 19, forever(DataLoader(range(12)))) == [5, 6]
 
 
 def test_script_without_a_seed_finishes_its_pass(run, caplog):

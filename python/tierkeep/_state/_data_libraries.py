@@ -9,6 +9,7 @@ import itertools
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from tierkeep._state._types import is_a
 from tierkeep._state._variables import attributes
 
 _STAGES_MAX = 1000
@@ -115,6 +116,20 @@ def advance_persistent_stages(data: Any, epoch: int) -> None:
         for stage in found:
             if type(attributes(stage).get("epoch")) is int:
                 stage.epoch += epoch
+
+
+def is_tf_dataset(data: Any) -> bool:
+    return is_a(data, "tensorflow.python.types.data", "DatasetV2")
+
+
+def save_tf_iterator(iterator: Any) -> bytes:
+    """Only the iterators of `as_numpy_iterator` have public names for this and for the load."""
+    state: bytes = iterator._save().numpy()  # noqa: SLF001
+    return state
+
+
+def load_tf_iterator(iterator: Any, state: bytes) -> None:
+    iterator._restore(state)  # noqa: SLF001
 
 
 def shuffle_buffer(data: Any) -> int:

@@ -266,6 +266,15 @@ def of_grain(setup: Setup) -> Made:
     return batches, []
 
 
+def of_tensorflow(setup: Setup) -> Made:
+    import tensorflow  # Only here, because its threads would not survive a fork.
+
+    rows = tensorflow.data.Dataset.range(ROWS).shard(setup.ranks, setup.rank)
+    batches = rows.shuffle(SHUFFLE_BUFFER, seed=SEED).batch(setup.batch_size)
+    batches = batches.map(lambda row: {"row": row}, num_parallel_calls=setup.workers or None)
+    return batches.prefetch(setup.workers), []
+
+
 def of_lightning(setup: Setup, *, mode: str, second_rows: int) -> Made:
     first, samplers = shuffled(setup, Rows())
     second, more_samplers = shuffled(setup, Rows(range(ROWS, ROWS + second_rows)))
@@ -345,6 +354,7 @@ LIBRARIES = [
     ),
     Library("mosaic", "Mosaic's streaming", of_mosaic, OwnResume.LOADER),
     Library("grain", "Grain", of_grain, OwnResume.ITERATOR),
+    Library("tensorflow", "`tf.data`", of_tensorflow),
     Library(
         "combined",
         "Lightning's `CombinedLoader`",

@@ -13,7 +13,7 @@ PAGE = Path(__file__).parents[4] / "docs/reference/loaders.md"
 #: The part of the page that `summary` returns.
 GENERATED = re.compile(r"^\| Loader \|.*?^Versions: .*?\.$", re.MULTILINE | re.DOTALL)
 PACKAGES = [
-    ["torch", "torchdata", "datasets", "accelerate", "litdata"],
+    ["torch", "torchdata", "datasets", "accelerate", "litdata", "tensorflow-cpu"],
     ["webdataset", "mosaicml-streaming", "grain", "lightning", "albumentations"],
 ]
 

@@ -7,8 +7,9 @@
 | `readers.ByIndex` | a sequence | It begins at that index. |
 | `sampled.BySampler` | a plain `DataLoader` | It drops the used indices of the sampler. |
 | `stateful` | data with a state | It loads the state. |
-| `wrapped.ByInnerLoaders` | an object around loaders | It moves those, with their own readers. |
-| `endless.ByGenerator` | a generator | It runs it again, and moves the loaders that it reads. |
+| `wrapped.ByInnerLoaders` | an object around loaders | It repeats their passes, or moves them. |
+| `endless.ByGenerator` | a generator | It runs it again, and repeats its loaders' passes. |
+| `of_tensorflow.ByTfIterator` | a `tf.data.Dataset` | It loads the state of its iterator. |
 | `replayed.ByIterator` | anything else | It reads the epoch again. |
 
 A reader that cannot show that it has found the row has a `doubt`, which becomes the one warning.

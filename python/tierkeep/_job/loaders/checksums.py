@@ -76,6 +76,16 @@ def _thinned(array: Any) -> Any:
     return array[tuple(slice(None, None, max(size // count, 1)) for size in array.shape)]
 
 
+def of_other_tensors(value: Any, depth: int = _DEPTH) -> int:
+    """Of the tensors that `checksum` counts as equal, such as TensorFlow's. 0 if there are none."""
+    if _tree.is_tensor(value) or not depth:
+        return 0
+    if hasattr(type(value), "__array__") and hasattr(value, "numpy"):
+        return checksum(value.numpy())
+    below = dict(value) if isinstance(value, Mapping) else _tree.children(value)
+    return sum(of_other_tensors(item, depth - 1) for _, item in _tree.items(below))
+
+
 def of_first_row(batch: Any) -> int:
     """Of the first row of a batch or of a list of indices, whatever the batch size is."""
     return checksum(_first_row(batch, _DEPTH))

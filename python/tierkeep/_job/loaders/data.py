@@ -13,10 +13,12 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import logging
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from tierkeep._job.loaders import endless, position, sampled, stateful
+from tierkeep._job.loaders.of_tensorflow import ByTfIterator
 from tierkeep._job.loaders.parts import is_loader, length_of, parts_of, samplers_of
 from tierkeep._job.loaders.position import Change, Position
 from tierkeep._job.loaders.readers import (
@@ -38,6 +40,9 @@ from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
 
+#: A resume that reads batches again for longer than this names a faster form of the data.
+_SLOW_SECONDS = 10
+
 
 def reader_of(data: Any, context: Context) -> Reader:
     """Chooses how to resume `data`."""
@@ -50,6 +55,8 @@ def reader_of(data: Any, context: Context) -> Reader:
         )
     if endless.is_generator(data):
         return endless.ByGenerator(data, context, reader_of)
+    if _data_libraries.is_tf_dataset(data) and not context.is_inner:
+        return ByTfIterator(data, context)
     if _has_own_state(data, context) or sampled.inherits(data, "__iter__"):
         return _reader_without_replay(data, context) or ByIterator(data, context)
     iterates_by_index = type(data).__iter__ in (Sequence.__iter__, list.__iter__, tuple.__iter__)
@@ -257,6 +264,8 @@ class Data:
 
     def _resume(self, saved: Position) -> Iterator[Any]:
         self.reader.doubt = self.reader.batches = None
+        if self._is_first_rank:
+            self.reader.slow_at = time.monotonic() + _SLOW_SECONDS
         with self.reader.generators.kept(self._change.unsaved):
             return self.reader.resume(saved, self._change)
 

@@ -2,8 +2,8 @@
 
 It can be read only once, so a resume has one try. That runs the generator from its start, until
 each loader in it is in the pass that it was in, and the generator has yielded as many batches as
-before. `watched` finds the loaders, and `passes` moves them. A generator without a loader is read
-again like any other iterable.
+before. `watched` finds the loaders, and `passes` repeats their passes. A generator without a loader
+is read again like any other iterable.
 """
 
 from __future__ import annotations
@@ -58,6 +58,8 @@ def may_hide_loaders(data: Any) -> bool:
 class ByGenerator(ByIterator):
     """`reader_of` chooses the reader of a loader in `data`."""
 
+    fast_form = "pass a DataLoader itself, or an object with state_dict and load_state_dict"
+
     def __init__(
         self, data: Any, context: Context, reader_of: Callable[[Any, Context], Reader]
     ) -> None:
@@ -99,7 +101,7 @@ class ByGenerator(ByIterator):
     def details_for_later(self, batches: int) -> Callable[[], dict[str, Any]]:
         frozen, watch = self._frozen(), self._loaders
         loaders = watch.saved()
-        flags = {"is_unchanged": watch.is_unchanged, "is_passed_on": watch.is_passed_on}
+        flags = {"is_unchanged": watch.is_unchanged, "is_passed_on": False}  # 0.4.0 reads both.
 
         def details() -> dict[str, Any]:
             found = flags | {"loaders": [dict(vars(one)) for one in loaders]} if loaders else {}
@@ -123,8 +125,7 @@ class ByGenerator(ByIterator):
         if not self._has_begun_again(at, change, replay):
             replay.cancel()
             return self._from_start(last, iterator)
-        if not at.details["is_passed_on"] or any(plan.is_real for plan, _ in replay.plans):
-            logger.info("reading %d batches again, to reach the position in the data", at.batches)
+        logger.info("reading %d batches again, to reach the position in the data", at.batches)
         while last and not replay.is_over():
             if 0 < (distance := at.batches - self._loaders.yielded) <= len(recent):
                 self.generators.load(recent[-distance])
@@ -133,10 +134,11 @@ class ByGenerator(ByIterator):
             except StopIteration:
                 last = []
             replay.align()
-        is_beyond = replay.is_beyond()
+            self._report_if_slow()
         self._last = checksums.Sample(last[0] if last else None)
         self._recent.extend(recent)
         self.doubt = replay.settle(has_other_batch=self._differs(at, "last"))
+        is_beyond = replay.is_beyond()
         self.batches = self._loaders.yielded - is_beyond
         return itertools.chain(last if is_beyond else (), iterator)
 
@@ -151,7 +153,7 @@ class ByGenerator(ByIterator):
         if not replay.plans:  # The script has read from the generator before the loop.
             return replay.saved[0].began_at > 0
         plan, follower = replay.plans[0]
-        if self.context.may_be_moved and plan.is_real:
+        if self.context.may_be_moved and not plan.can_move:
             return False
         return plan.saved.origin is not None and not follower.is_stream
 
@@ -183,14 +185,8 @@ class ByGenerator(ByIterator):
 
 class ByFirstEpoch(ByGenerator):
     """An object whose `__iter__` is a generator. An endless one never leaves its first epoch, so
-    only that is watched. The object may keep values from its batches, so it gets no stand-ins.
+    only that is watched.
     """
-
-    def __init__(
-        self, data: Any, context: Context, reader_of: Callable[[Any, Context], Reader]
-    ) -> None:
-        super().__init__(data, context, reader_of)
-        self._loaders.is_unchanged = False
 
     def begin(self, epoch: int) -> Iterator[Any]:
         return ByIterator.begin(self, epoch)
@@ -223,8 +219,8 @@ class _Replay:
         self._found = 0
         self._newest = max(self.saved, key=lambda one: one.began_at)
         self._is_aligned = False
-        self.has_other_batches = self._is_moved = self._has_stand_ins = False
-        watch.is_unchanged, watch.has_freed = at.details["is_unchanged"], at.details["is_passed_on"]
+        self.has_other_batches = self._is_moved = False
+        watch.is_unchanged = at.details["is_unchanged"]
         watch.on_loader = self._plan
         for number, follower in watch.followers().items():
             self._plan(number, follower)
@@ -234,12 +230,10 @@ class _Replay:
         alive = self._watch.followers().values()
         self.plans = [pair for pair in self.plans if pair[1] in alive]
         if number < len(self.saved):
-            is_passed_on = self._at.details["is_passed_on"] and not follower.passes
-            plan = follower.plan(self.saved[number], self._change, is_passed_on=is_passed_on)
+            plan = follower.plan(self.saved[number], self._change)
             self.plans.append((plan, follower))
             self.has_other_batches |= plan.change.has_other_batches
             self._is_moved |= plan.is_moved
-            self._has_stand_ins |= not plan.is_real
 
     def align(self) -> None:
         """Counts from the newest pass. In another order, earlier ones may yield other numbers."""
@@ -270,9 +264,10 @@ class _Replay:
             follower.cancel()
 
     def settle(self, *, has_other_batch: bool) -> Doubt | None:
-        """Moves the loaders that have given stand-ins, and returns the verdict."""
+        """Moves the loaders that may not be at their rows, and returns the verdict."""
         self._watch.on_loader = None
-        are_there = [follower.settle() for _, follower in self.plans]
+        is_exact = self._change.is_none and not self.has_other_batches and not has_other_batch
+        are_there = [follower.settle(is_exact=is_exact) for _, follower in self.plans]
         doubt = next(filter(None, (follower.doubt for _, follower in self.plans)), None)
         change = self._change._replace(has_other_batches=self.has_other_batches)
         if doubt is not None:
@@ -281,17 +276,19 @@ class _Replay:
             return cannot_follow(change) if change.worlds or self._is_moved else _OTHER_PASSES
         if change.worlds or change.has_other_batches:
             return None if all(map(self._fits, self.plans)) else cannot_follow(change)
-        is_checked = change.is_none and not self._has_stand_ins
+        # A data set may augment without a seed. The readers have checked the rows.
+        is_known = self._watch.is_unchanged and all(plan.can_move for plan, _ in self.plans)
+        is_checked = change.is_none and not is_known
         return other_last_batch(self._at) if is_checked and has_other_batch else None
 
     def _fits(self, pair: tuple[Plan, Follower]) -> bool:
-        """Whether real batches have led to the same row, although their form has changed."""
+        """Whether the batches have led to the same row, although their form has changed."""
         plan, follower = pair
         read = sum(
             one.given + sum(size * times for size, times in one.lengths) for one in self.saved
         )
         is_counted = read == self._at.batches and not self._change.worlds and not follower.is_stream
-        return is_counted or not plan.is_real
+        return is_counted or (plan.can_move and self._watch.is_unchanged)
 
 
 def _has_reached(plan: Plan, follower: Follower) -> bool:

@@ -1,23 +1,16 @@
 """`Follower`: the position of one loader that a generator reads, and the way back to it.
 
 A *pass* is one iteration over the loader. A resume runs the generator from its start, because the
-generator may count its passes and batches. A follower answers it in one of two ways:
+generator may count its passes or keep values from its batches. It gets the loader's real batches,
+and the newest pass gets the order that it had. If that has not led to the saved batch, and the
+generator only passes batches on, the loader's own reader moves the loader there.
 
-- With *stand-ins*: it reads one batch, and repeats that as often as each pass had batches. Then it
-  moves the loader with the loader's own reader.
-- With the real batches. The newest pass gets the order that it had.
-
-# Invariants
-
-- No stand-in is given out after `settle`.
-- Only the newest pass has a position. Of the earlier ones, a checkpoint has only the lengths.
+Only the newest pass has a position. Of the earlier ones, a checkpoint has only the lengths.
 """
 
 from __future__ import annotations
 
-import collections
 import dataclasses
-import itertools
 import logging
 from collections.abc import Iterator
 from typing import Any
@@ -54,9 +47,10 @@ class Passes:
     origin: dict[str, Any] | None = None
     #: The generators before its first batch, as far as they differ from those of `origin`.
     drawn: States | None = None
-    #: The loader's place in that pass. After a new batch size, this is not `given`.
+    #: The loader's place in that pass. It differs from `given` only if release 0.4.0 has resumed
+    #: with a new batch size.
     batches: int = 0
-    #: `Reader.details` of that place, if a resume may use stand-ins.
+    #: `Reader.details` of that place, if the generator only passes batches on.
     details: dict[str, Any] | None = None
     #: The loader's own generators.
     generators: States = dataclasses.field(default_factory=dict)
@@ -87,18 +81,12 @@ class Follower:
         self._is_prepared = _data_libraries.is_of_accelerate(reader.data)
         #: From `plan` until `settle`: the passes that the generator is to repeat.
         self._plan: Plan | None = None
-        #: The stand-in, and the real batches after the position.
-        self._model: list[Any] = []
-        self._rest: Iterator[Any] | None = None
+        #: After a move, until the generator asks for one: the remaining batches of the newest pass.
+        self.rest: Iterator[Any] | None = None
 
-    def plan(self, saved: Passes, change: Change, *, is_passed_on: bool) -> Plan:
-        """The next passes repeat `saved`. `is_passed_on`: the generator does not use batches."""
-        has_history = not has_only_samplers_of(self.reader.data, *_LIBRARIES)
-        # Reading the stand-in is one more pass for such a sampler, unless it replaces the first.
-        can_skip = not has_history or (isinstance(self.reader, BySampler) and bool(saved.lengths))
-        has_place = saved.details is not None or saved.origin is None
-        is_real = not (is_passed_on and can_skip and has_place) or self.is_stream
-        self._plan = Plan(saved, change, self.reader, is_real=is_real, has_history=has_history)
+    def plan(self, saved: Passes, change: Change) -> Plan:
+        """The next passes repeat `saved`."""
+        self._plan = Plan(saved, change, self.reader)
         return self._plan
 
     def begin_pass(self, yielded: int) -> Iterator[Any]:
@@ -107,55 +95,47 @@ class Follower:
             self.now.close()
         self.now = Passes(self.now.lengths, began_at=yielded)
         self.passes += 1
-        self._rest = None
+        self.rest = None
         plan = self._plan
-        if plan is None or self.passes > plan.passes:
-            return self._begin()
-        is_newest = self.passes == plan.passes and plan.saved.origin is not None
-        if plan.is_real:
-            return self._repeated(plan) if is_newest else self._begin()
-        length = next(plan.lengths)
-        if not self._model:
-            return self._skipped(plan, self._begin(), length, is_newest=is_newest)
-        if plan.has_history and not is_newest:
-            indices = itertools.islice(self.reader.data._index_sampler, length + 1)
-            collections.deque(indices, maxlen=0)
-        self._origin, self.now.drawn = Position(), {}
-        return self._skipped(plan, None, length, is_newest=is_newest)
+        if plan is not None and self.passes == plan.passes and plan.saved.origin is not None:
+            return self._repeated(plan)
+        return self._begin()
 
     def note_first_batch(self) -> None:
         """Before it is read. Without workers, a sampler shuffles only now."""
         self.now.drawn = differing(self.reader.generators.states(), self._origin.start)
 
-    def saved(self, *, is_passed_on: bool) -> Passes:
+    def saved(self, *, is_unchanged: bool) -> Passes:
         """Later batches do not change the result."""
         generators = self.reader.generators
         states = generators.states()
         return dataclasses.replace(
             self.now,
             origin=dict(vars(self._origin)) if self._origin.kind else None,
-            details=self._details() if is_passed_on else None,
+            details=self._details() if is_unchanged else None,
             generators={name: states[name] for name in generators.own()},
         )
 
     def cancel(self) -> None:
-        """The first pass, of which at most one batch was read, continues as a new one."""
-        self._plan, self._model = None, []
+        """The current pass continues as a new one."""
+        self._plan = None
 
-    def settle(self) -> bool:
-        """Ends the repetition. Returns whether the loader is in the pass that it was in."""
-        plan = self._plan
-        if plan is None:
+    def settle(self, *, is_exact: bool) -> bool:
+        """Ends the repetition. Returns whether the loader is in the pass that it was in.
+        `is_exact`: the generator has yielded the saved batch, with the same ranks and sizes.
+        """
+        plan, self._plan = self._plan, None
+        if plan is None or self.passes < plan.passes:
             return False
-        is_there = self.passes == plan.passes
-        if is_there and plan.saved.origin is not None:
-            if not plan.is_real and self._rest is None:
+        saved = plan.saved
+        if saved.origin is not None:
+            self.reader.generators.load(plan.change.taken(saved.generators))
+            is_there = is_exact and (self.passes, self.now.given) == (plan.passes, plan.batches)
+            if not is_there and plan.can_move and plan.batches and not saved.has_ended:
                 self._move(plan)
-            self.reader.generators.load(plan.change.taken(plan.saved.generators))
             if not plan.at.is_at_end:
                 self.doubt = plan.doubt or self.reader.doubt
-        self.cancel()
-        return is_there
+        return self.passes == plan.passes
 
     def _details(self) -> dict[str, Any] | None:
         if self.is_stream or not self.now.given or not self._origin.kind:
@@ -166,7 +146,7 @@ class Follower:
             details = self.reader.details_for_later(self.now.batches)()
             self.reader.context.check(details)
         except InvalidError as error:
-            logger.info("a resume will read the earlier batches again: %s", error)
+            logger.info("a resume cannot move this loader by its state: %s", error)
             return None
         return details
 
@@ -201,59 +181,29 @@ class Follower:
 
         return batches()
 
-    def _skipped(
-        self, plan: Plan, real: Iterator[Any] | None, length: int, *, is_newest: bool
-    ) -> Iterator[Any]:
-        """`real` has the stand-in. An open pass has stand-ins for as long as the generator asks,
-        because one that picks its loaders at random may now pick others.
-        """
-        if real is not None:
-            self._model = list(itertools.islice(nexts(real), 1))
-            yield from self._model
-            if self._plan is None and self._rest is None:
-                yield from nexts(real)
-            del real
-            if self._rest is None:
-                self._origin = Position()  # The reader is not where the generator is.
-        is_open = is_newest and not plan.saved.has_ended
-        while self._model and (is_open or self.now.given < length):
-            yield self._model[0]
-        if is_newest and self._rest is None and self._plan is not None:
-            self._move(plan)
-        if self._rest is not None:
-            rest, self._rest = self._rest, iter(())
-            yield from nexts(rest)
-            if self._is_prepared:
-                self.reader.data.set_epoch(plan.origin.epoch + 1)
-
     def _move(self, plan: Plan) -> None:
-        generators = self.reader.generators
-        generators.load(plan.change.taken(plan.saved.generators))
-        with generators.kept():
+        with self.reader.generators.kept():
             self._take_origin(plan)
-            self.now.batches = plan.batches
-            if not plan.batches:
-                self._rest = self.reader.begin_again(plan.origin, plan.change)
-                self.now.drawn = None
-                return
+            self.now.given = self.now.batches = plan.batches
             details = (plan.saved.details or {}) | {"drawn": self.now.drawn or {}}
             at = dataclasses.replace(plan.origin, batches=plan.batches, details=details)
-            self._rest = self.reader.resume(at, plan.change)
+            self.rest = self._to_end(self.reader.resume(at, plan.change), plan.origin.epoch)
+
+    def _to_end(self, iterator: Iterator[Any], epoch: int) -> Iterator[Any]:
+        yield from nexts(iterator)
+        if self._is_prepared:
+            self.reader.data.set_epoch(epoch + 1)
 
 
 class Plan:
     """The saved passes of a loader, converted to today's ranks and batch size."""
 
-    def __init__(
-        self, saved: Passes, change: Change, reader: Reader, *, is_real: bool, has_history: bool
-    ) -> None:
+    def __init__(self, saved: Passes, change: Change, reader: Reader) -> None:
         self.saved = saved
         self.passes = saved.count()
-        #: Whether the generator gets real batches, and whether the sampler must make all passes.
-        self.is_real = is_real
-        self.has_history = has_history
-        earlier = (length for length, times in saved.lengths for _ in range(times))
-        self.lengths = itertools.chain(earlier, [saved.given])
+        #: Whether the reader can find the saved row. For a sampler, a move is one more pass.
+        has_place = saved.details is not None or saved.origin is None
+        self.can_move = has_place and has_only_samplers_of(reader.data, *_LIBRARIES)
         now = reader.new_epoch(0)
         self.origin = now if saved.origin is None else Position(**saved.origin)
         self.origin.start = change.taken(self.origin.start)
@@ -275,4 +225,4 @@ class Plan:
     @property
     def is_moved(self) -> bool:
         """Whether the generator now yields another number of batches before the position."""
-        return self.is_real and (self.change.has_other_batches or self.doubt is not None)
+        return self.change.has_other_batches or self.batches != self.saved.given

@@ -5,6 +5,7 @@ from __future__ import annotations
 import abc
 import copy
 import itertools
+import math
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, NamedTuple
 
@@ -83,6 +84,8 @@ class Reader(abc.ABC):
         self.doubt: Doubt | None = None
         #: `resume` sets this if the position now follows another number of batches.
         self.batches: int | None = None
+        #: From this `time.monotonic()` on, a resume that reads batches again says so.
+        self.slow_at = math.inf
         #: The number of batches in an epoch. Some samplers shuffle in order to count them.
         self.length: int | None = None
         counters = Counters(lambda: samplers_of(data))
@@ -127,6 +130,10 @@ class Reader(abc.ABC):
         """Repeats, from its first batch, a pass that an earlier start has begun."""
         self.generators.load(origin.start)
         return self.begin(origin.epoch)
+
+    def doubt_of_replay(self, at: Position, change: Change) -> Doubt | None:
+        """After `begin_again` with a `change`: the verdict that `resume` would have given."""
+        return cannot_follow(change)
 
     def details_after_pass(self) -> dict[str, Any]:
         """For a framework that is about to begin another pass: what `load_after_pass` needs."""

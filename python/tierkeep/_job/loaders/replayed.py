@@ -16,9 +16,12 @@ import copy
 import functools
 import itertools
 import logging
+import math
+import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from tierkeep._base import _status
 from tierkeep._job.loaders import checksums
 from tierkeep._job.loaders.generators import States
 from tierkeep._job.loaders.parts import Counters, is_loader, parts_of, set_epoch
@@ -75,6 +78,8 @@ class ByIterator(Reader):
 
     kind = "iterator"
     repeats_draws = True
+    #: The advice for a slow resume.
+    fast_form = "give the data the methods state_dict and load_state_dict"
 
     def __init__(self, data: Any, context: Context) -> None:
         super().__init__(data, context)
@@ -153,6 +158,7 @@ class ByIterator(Reader):
         logger.info("reading %d rows again, to reach the position in the data", rows)
         while last and self._rows < rows:
             last = list(itertools.islice(iterator, 1))
+            self._report_if_slow()
         unused = last if self._rows > rows else []
         self.batches = self._count - len(unused)
         return itertools.chain(unused, iterator)
@@ -194,6 +200,7 @@ class ByIterator(Reader):
 
     def _note_first(self, batch: Any) -> None:
         self._details["first"] = checksums.checksum([batch])
+        self._details["others"] = checksums.of_other_tensors(batch)
         self._details["row"] = checksums.of_first_row(batch)
         self._details["size"] = checksums.rows_in(batch)
         if self._is_once:
@@ -235,7 +242,17 @@ class ByIterator(Reader):
             last = list(itertools.islice(batches, 1))
             if not last:
                 break
+            self._report_if_slow()
         return last
+
+    def _report_if_slow(self) -> None:
+        if time.monotonic() >= self.slow_at:
+            self.slow_at = math.inf
+            name = type(self.data).__name__
+            _status.report(
+                f"this resume is slow, because it reads the earlier batches of the data ({name}) "
+                f"again. To skip them, {self.fast_form}"
+            )
 
     def _differs(self, at: Position, name: str) -> bool:
         now = self._last.checksum() if name == "last" else self._details.get(name)
@@ -250,12 +267,11 @@ class ByIterator(Reader):
             is_one_stream = is_loader(self.data) and workers in (0, 1) and not change.worlds
             is_same = is_one_stream and (not at.batches or not self._differs(at, "row"))
             return None if is_same else cannot_follow(change)
-        if not self._differs(at, "first") and not self._differs(at, "last"):
+        has_other_first = self._differs(at, "first") or self._differs(at, "others")
+        if not has_other_first and not self._differs(at, "last"):
             return None
         if change.worlds:
             return cannot_follow(change)
         if self._differs(at, "size") and not self._differs(at, "row"):
             return cannot_follow(Change(has_other_batches=True))
-        if self._differs(at, "first"):
-            return OTHER_ORDER
-        return other_last_batch(at)
+        return OTHER_ORDER if has_other_first else other_last_batch(at)

@@ -224,6 +224,10 @@ class BySampler(Reader):
     def begin_again(self, origin: Position, change: Change) -> Iterator[Any]:
         return self.resume(origin, change)
 
+    def doubt_of_replay(self, at: Position, change: Change) -> Doubt | None:
+        assert self._indices is not None
+        return self._doubt(at, change, self._indices)
+
     def details(self, batches: int) -> dict[str, Any]:
         assert self._indices is not None
         details = self._details | {"first": self._indices.first, "row": self._indices.row}

@@ -23,7 +23,7 @@ from tierkeep._job.loaders.checksums import checksum
 from tierkeep._job.loaders.generators import States
 from tierkeep._job.loaders.parts import loader_class, parts_of
 from tierkeep._job.loaders.position import Change, Position
-from tierkeep._job.loaders.readers import Context, Reader, accessors_of, cannot_follow, nexts
+from tierkeep._job.loaders.readers import Context, Doubt, Reader, accessors_of, cannot_follow, nexts
 from tierkeep._state import _data_libraries
 from tierkeep._state._rng import plain
 from tierkeep._state._variables import attributes
@@ -197,6 +197,11 @@ class ByLoaderState(ByState):
         has_own_order = accessors_of(_data_position.sampler_of(self.data))
         has_history = self.has_own_position() or has_own_order or self.data.persistent_workers
         return not (self._is_in_state or has_history)
+
+    def doubt_of_replay(self, at: Position, change: Change) -> Doubt | None:
+        has_other_rows = change.is_other_rank or change.worlds
+        is_dealt = _data_position.replicas(self.data) is not None
+        return cannot_follow(change) if has_other_rows and not is_dealt else None
 
     def weakness(self) -> str | None:
         if self._is_in_state:

@@ -12,20 +12,17 @@ A generator has no attributes that lead to its loaders. But while it is asked fo
 
 from __future__ import annotations
 
-import collections
 import functools
-import itertools
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from tierkeep._base._changes import Changes
 from tierkeep._job.loaders.checksums import Sample
 from tierkeep._job.loaders.passes import Follower, Passes
 from tierkeep._job.loaders.readers import Reader
-from tierkeep._state import _encoded
 
 #: The classes whose `__iter__` is watched, by module.
 _LOADERS = (
@@ -36,8 +33,6 @@ _LOADERS = (
 )
 #: So many batches of each loader are checked for changes in place.
 _CHECKED = 3
-#: The script may hold so many batches at a time, as it does with `accumulate`.
-_HELD_MAX = 4096
 
 
 class _Thread(threading.local):
@@ -84,6 +79,8 @@ class _Pass:
         now = follower.now if is_newest else Passes(drawn={})
         if now.drawn is None:
             follower.note_first_batch()
+        if is_newest and follower.rest is not None:
+            self._batches, follower.rest = follower.rest, None
         _thread.watch = None
         try:
             batch = next(self._batches)
@@ -142,10 +139,6 @@ class Watch:
         self.yielded = 0
         #: Whether each of those, since the first loader, was the one batch that it had just read.
         self.is_unchanged = True
-        #: Whether a batch was freed. `itertools.cycle`, for one, keeps them all.
-        self.has_freed = False
-        self._freed: list[Any] = []
-        self._held: collections.deque[Any] = collections.deque(maxlen=_HELD_MAX)
         #: What the generator has read for its next batch, and perhaps a checksum of that.
         self._read = 0
         self._batch: Any = None
@@ -154,11 +147,6 @@ class Watch:
             if owner := getattr(sys.modules.get(module), name, None):
                 changes.patch(owner, "__iter__", functools.partial(_watching, owner), layer="watch")
 
-    @property
-    def is_passed_on(self) -> bool:
-        """Whether the generator has only passed batches on, so that stand-ins serve as well."""
-        return self.is_unchanged and self.has_freed
-
     def followers(self) -> dict[int, Follower]:
         """Those whose loaders the script still has, by number."""
         return {one.number: one.follower for one in list(self._followed.values())}
@@ -166,7 +154,7 @@ class Watch:
     def saved(self) -> list[Passes]:
         followers = self.followers()
         return [
-            released or followers[number].saved(is_passed_on=self.is_passed_on)
+            released or followers[number].saved(is_unchanged=self.is_unchanged)
             for number, released in enumerate(self._released)
         ]
 
@@ -183,10 +171,6 @@ class Watch:
             self.is_unchanged = self._read == 1 and batch is read
             if self.is_unchanged and self._checksum is not None:
                 self.is_unchanged = self._checksum == Sample(batch).checksum()
-            if not self.has_freed:
-                self.has_freed = bool(self._freed)
-                arrays = itertools.islice(_arrays(batch), 1)
-                self._held.extend(weakref.ref(one, self._freed.append) for one in arrays)
         return batch
 
     def note(self, batch: Any, *, is_checked: bool) -> None:
@@ -216,11 +200,3 @@ class Watch:
             if one.is_dropped():
                 self._released[one.number] = one.follower.now
                 del self._followed[key]
-
-
-def _arrays(batch: Any, depth: int = 4) -> Iterator[Any]:
-    if _encoded.is_dense_tensor(batch) or (_encoded.is_plain_array(batch) and batch.shape):
-        yield batch
-    elif depth and isinstance(batch, Mapping | list | tuple):
-        for item in batch.values() if isinstance(batch, Mapping) else batch:
-            yield from _arrays(item, depth - 1)

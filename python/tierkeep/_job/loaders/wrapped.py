@@ -3,20 +3,18 @@
 While the wrapper is asked for a batch, `iter(loader)` goes to a `_Tap`. That iterates with the
 loader's own reader, and counts what the wrapper takes.
 
-A wrapper is *thin* if it has taken one batch of each loader for each of its own, throughout the
-epoch. A resume then moves the loaders without reading rows. The wrapper still runs from the start,
-because it may count its batches, but it gets copies of one batch. Only the last batch is real, and
-its checksum shows whether the wrapper has depended on the earlier ones. A loader with a state
-cannot go back to that batch, so its wrapper runs only until it asks for more than the copies.
+A resume reads the epoch again, because the wrapper may count its batches or keep values from them.
+A loader that has begun again within the epoch then gets the order that it had.
 
-In any other case the resume reads the epoch again. A loader that has begun again within the epoch
-then gets the order that it had.
+A wrapper is *thin* if it has taken one batch of each loader for each of its own, throughout the
+epoch. Its loaders then have positions of their own, which also fit other ranks and batch sizes. In
+two cases a resume moves them there, and the wrapper gets only the rest of the epoch: if it is
+Accelerate's, which keeps nothing, or if a loader has a state and cannot repeat the epoch.
 """
 
 from __future__ import annotations
 
 import contextlib
-import copy
 import dataclasses
 import fractions
 import functools
@@ -34,6 +32,7 @@ from tierkeep._job.loaders.replayed import AHEAD_MAX, FIRST_BATCH, ByIterator
 from tierkeep._job.loaders.sampled import BySampler
 from tierkeep._state import _data_libraries
 from tierkeep._state._rng import differing
+from tierkeep._state._types import is_a
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -146,6 +145,12 @@ class _Tap:
             self.origin.details = self.reader.details_of_beginning()
         return _Pass(self, iterator, iterator)
 
+    def take_origin(self, origin: Position) -> None:
+        """The saved beginning of this pass, with today's sizes."""
+        self.origin = self.reader.new_epoch(origin.epoch)
+        self.origin.start |= origin.start
+        self.origin.details = origin.details
+
     def note(self, handed_out: int) -> None:
         """After the wrapper has handed out a batch."""
         lead = self.taken - handed_out
@@ -174,20 +179,10 @@ class _Tap:
         return saved | {"details": details, "drawn": drawn}
 
 
-@dataclasses.dataclass
-class _Skip:
-    """What the loaders of one resume share."""
-
-    #: The generators with which the next loader reads its first real batch.
-    numbers: States
-    #: Whether the wrapper has asked a loader for more than its copies.
-    has_run_out: bool = False
-    #: Whether the wrapper's batches are still being dropped.
-    is_running: bool = True
-
-
 class ByInnerLoaders(ByIterator):
     """`readers` are those of the loaders inside `data`."""
+
+    fast_form = "pass the DataLoader itself, or give its wrapper state_dict and load_state_dict"
 
     def __init__(self, data: Any, readers: list[Reader], context: Context) -> None:
         super().__init__(data, context)
@@ -196,6 +191,8 @@ class ByInnerLoaders(ByIterator):
         self._order = of_accelerate.Order(data) if _data_libraries.is_of_accelerate(data) else None
         #: The wrapper's own iterator.
         self._iterator: Iterator[Any] = iter(())
+        #: During the resume of a thin wrapper: its taps, with what the checkpoint has of each.
+        self._thin: list[tuple[_Tap, Any]] = []
 
     def rows(self) -> int | None:
         return self._first.rows() if len(self._taps) == 1 else None
@@ -246,19 +243,30 @@ class ByInnerLoaders(ByIterator):
         ]
         if not pairs or len(inner) != len(self._taps):
             return super().resume(at, change)
-        if self._can_skip(at, change, pairs):
-            with self.generators.kept():
-                iterator = self._skip(at, change, pairs)
-            if iterator is not None:
-                return iterator
-        for tap, saved in pairs:
-            tap.planned = (saved["passes"], functools.partial(_repeat_pass, tap, saved, change))
-        iterator = super().resume(at, change)
-        for tap, _ in pairs:
-            tap.planned = None
-        return iterator
+        self._thin = pairs if self._is_thin(at, change, pairs) else []
+        try:
+            if self._thin and self._can_skip(at, change):
+                return self._skip(at, change)
+            for tap, saved in pairs:
+                tap.planned = (saved["passes"], functools.partial(_repeat_pass, tap, saved, change))
+            return super().resume(at, change)
+        finally:
+            self._thin = []
+            for tap, _ in pairs:
+                tap.planned = None
+
+    def _begins_otherwise(self, at: Position, change: Change) -> bool:
+        # Only a sampler may have been moved by the script, and that shows only without a change.
+        may_show = change.is_none and any(tap.redone for tap, _ in self._thin)
+        return (may_show or not self._thin) and super()._begins_otherwise(at, change)
 
     def _doubt(self, at: Position, change: Change) -> Doubt | None:
+        if self._thin and not change.is_none:
+            doubts = (
+                tap.reader.doubt_of_replay(_place(saved, change, at.batches), change)
+                for tap, saved in self._thin
+            )
+            return next(filter(None, doubts), None)
         doubt = super()._doubt(at, change)
         return _CARRIED if doubt is not None and at.details.get("is_carried") else doubt
 
@@ -285,14 +293,9 @@ class ByInnerLoaders(ByIterator):
             for key in self._taps:
                 _open_taps.pop(key, None)
 
-    def _can_skip(self, at: Position, change: Change, pairs: list[tuple[_Tap, Any]]) -> bool:
+    def _is_thin(self, at: Position, change: Change, pairs: list[tuple[_Tap, Any]]) -> bool:
         if any(saved["lead"] is None for _, saved in pairs):
             return False
-        if change.is_none:
-            # In its first batches, a wrapper may only look thin, and a replay costs nothing.
-            return at.batches > AHEAD_MAX + 1 or not all(
-                tap.reader.can_replay() for tap, _ in pairs
-            )
         # `at.batches` follows the first loader, so all must have changed in the same way.
         factors = {fractions.Fraction(*strides(at, self.new_epoch(0)))}
         for tap, saved in pairs:
@@ -300,122 +303,85 @@ class ByInnerLoaders(ByIterator):
             factors.add(fractions.Fraction(before, now))
         return len(factors) == 1
 
-    def _skip(
-        self, at: Position, change: Change, pairs: list[tuple[_Tap, Any]]
-    ) -> Iterator[Any] | None:
-        """Runs a thin wrapper over copies. None if that has not given the saved batch."""
+    def _can_skip(self, at: Position, change: Change) -> bool:
+        if not all(tap.reader.can_replay() for tap, _ in self._thin):
+            return True
+        # All ranks must take as many batches from a loader that the first rank reads for them.
+        is_shard = is_a(self.data, "accelerate.data_loader", "DataLoaderShard")
+        return is_shard and (at.batches > AHEAD_MAX + 1 or not change.is_none)
+
+    def _skip(self, at: Position, change: Change) -> Iterator[Any]:
+        """Moves the loaders, and lets the wrapper make its first batch from the rest."""
+        now = self.generators.states()
         recent = self._recent_states(at, change) if change.is_none else []
-        is_checked = bool(recent) and all(tap.redone for tap, _ in pairs)
-        lead = max(saved["lead"] for _, saved in pairs)
-        skip = _Skip(recent[-1 - lead] if is_checked else self.generators.states())
-        can_go_back = all(tap.redone for tap, _ in pairs)
-        for tap, saved in pairs:
-            tap.planned = (1, functools.partial(_skip_pass, tap, saved, at, change, skip))
-        try:
-            iterator = self._begin_again(at)
-            self._details |= {name: at.details[name] for name in FIRST_BATCH}
-            if not can_go_back:
-                iterator = self._over_copies(iterator, at.batches, skip)
-            else:
-                unchecked = max(at.batches - AHEAD_MAX - 1, 0)
-                with self._tapped():
-                    self._count = sum(1 for _ in itertools.islice(nexts(self._iterator), unchecked))
-                self._advance(iterator, at.batches - unchecked, recent)
-        except Exception as error:
-            if not can_go_back:
-                raise  # A loader has its saved state now, so it cannot begin the epoch again.
-            logger.info("the wrapper of the data cannot skip batches: %r", error)
-            return None
-        finally:
-            skip.is_running = False
-            for tap, _ in pairs:
-                tap.planned = None
-        has_dropped = any(tap.taken > at.batches + saved["lead"] for tap, saved in pairs)
-        if (can_go_back and has_dropped) or (is_checked and self._differs(at, "last")):
-            # Accelerate's loaders begin with a collective, which one rank cannot repeat.
-            if self._order is None:
-                return None
-            self.doubt = self._doubt(at, change)
-        if not change.is_none:
-            self._details |= dict.fromkeys(FIRST_BATCH)  # Today's first batch was not read.
-        for tap, saved in pairs:
-            tap.leads.add(saved["lead"])
+        # Accelerate's wrapper makes the saved batch again, because it has read the next one ahead.
+        repeats = self._order is not None
+        numbers = [now, now, *recent][-2:] if repeats else [now, now]
+        for tap, saved in self._thin:
+            rest = functools.partial(
+                _rest_of_pass, tap, saved, at, change, numbers, repeats=repeats
+            )
+            tap.planned = (1, rest)
+        iterator = self._begin_again(at)
+        self.generators.load(now)
+        self._details |= {key: at.details[key] if change.is_none else None for key in FIRST_BATCH}
+        self._count = at.batches - repeats
+        self._recent.extend(recent[: len(recent) - repeats])
+        first = self._advance(iterator, 1, recent if repeats else [])
+        for tap, saved in self._thin:
+            tap.leads = {saved["lead"]}
             self.doubt = self.doubt or tap.reader.doubt
+        if not repeats:
+            return self._beginning_with(first, iterator, self.generators.states())
+        if recent and self._differs(at, "last"):
+            self.doubt = self._doubt(at, change)
         return iterator
 
-    def _over_copies(self, iterator: Iterator[Any], batches: int, skip: _Skip) -> Iterator[Any]:
-        """Drops the wrapper's batches, but none that it has made after the copies had run out. It
-        may have filtered those out, or have gone on to another loader.
-        """
-        self._count = batches
-        with self._tapped():
-            for batch in itertools.islice(nexts(self._iterator), batches):
-                if skip.has_run_out:
-                    return self._beginning_with(batch, iterator, self.generators.states())
-        return iterator
-
-    def _beginning_with(self, batch: Any, rest: Iterator[Any], numbers: States) -> Iterator[Any]:
-        """`numbers` are the generators after the wrapper had made `batch`."""
-        self.generators.load(numbers)
-        yield self._next(iter([batch]))
-        yield from rest
+    def _beginning_with(
+        self, first: list[Any], rest: Iterator[Any], drawn: States
+    ) -> Iterator[Any]:
+        """`drawn` are the generators after the wrapper had made `first`."""
+        self.generators.load(drawn)
+        yield from first
+        yield from rest if first else ()
 
 
-def _origin(tap: _Tap, saved: dict[str, Any], change: Change) -> Position:
-    """The saved beginning of a pass. It becomes the tap's, with today's sizes."""
+def _origin(saved: dict[str, Any], change: Change) -> Position:
+    """The saved beginning of a loader's pass."""
     origin = Position(**saved["origin"])
     origin.start = change.taken(origin.start)
-    tap.origin = tap.reader.new_epoch(origin.epoch)
-    tap.origin.start |= origin.start
-    tap.origin.details = origin.details
     return origin
+
+
+def _place(saved: dict[str, Any], change: Change, batches: int) -> Position:
+    """The place of a thin wrapper's loader, after so many of today's batches."""
+    return dataclasses.replace(_origin(saved, change), batches=batches, details=saved["details"])
 
 
 def _repeat_pass(tap: _Tap, saved: dict[str, Any], change: Change) -> _Pass:
     """The pass from its first batch, in the order that it had."""
-    iterator = tap.reader.begin_again(_origin(tap, saved, change), change)
+    origin = _origin(saved, change)
+    tap.take_origin(origin)
+    iterator = tap.reader.begin_again(origin, change)
     return _Pass(tap, iterator, iterator)
 
 
-def _skip_pass(
-    tap: _Tap, saved: dict[str, Any], at: Position, change: Change, skip: _Skip
+def _rest_of_pass(
+    tap: _Tap, saved: Any, at: Position, change: Change, numbers: list[States], *, repeats: bool
 ) -> _Pass:
-    """A pass that begins with copies of its first real batch."""
-    numbers = skip.numbers
-    reader = tap.reader
-    generators = reader.generators
-    origin = _origin(tap, saved, change)
-    drawn = change.taken(saved["drawn"])
-    tap.drawn = tap.origin.start | drawn
-    skipped = at.batches - tap.redone
-    details = saved["details"] | {"drawn": tap.drawn}
-    with generators.kept():
-        iterator = reader.resume(
-            dataclasses.replace(origin, batches=skipped, details=details), change
-        )
-        if skipped:  # Otherwise the sampler has yet to draw its order.
-            generators.load(numbers)
-        first = list(itertools.islice(nexts(iterator), 1))
-        used = differing(generators.states(), numbers) if skipped else {}
-    numbers.update(used)
-
-    def real() -> Iterator[Any]:
-        # If the copies have not lasted, the wrapper is making the next step's batch now.
-        is_early = skip.is_running and not tap.redone
-        generators.load(numbers if is_early else used)
-        skip.has_run_out = True
-        yield from first
-        yield from nexts(iterator) if first else ()
-
-    copies = _copies(first[0], skipped) if first else ()
-    return _Pass(tap, itertools.chain(copies, real()), iterator)
-
-
-def _copies(batch: Any, count: int) -> Iterator[Any]:
-    """A wrapper may take entries out of a batch, so each copy has a container of its own."""
-    model = copy.deepcopy(batch)
-    if type(model) in (list, dict):
-        return map(type(model), itertools.repeat(model, count))
-    if hasattr(model, "keys"):
-        return map(copy.copy, itertools.repeat(model, count))
-    return itertools.repeat(model, count)
+    """A sampler gives the saved batch again, but the wrapper gets that only if it `repeats`.
+    `numbers` are the generators for that batch, and for the next.
+    """
+    generators = tap.reader.generators
+    tap.take_origin(_origin(saved, change))
+    tap.drawn = tap.origin.start | change.taken(saved["drawn"])
+    place = _place(saved, change, at.batches - tap.redone)
+    place.details = place.details | {"drawn": tap.drawn}
+    iterator = tap.reader.resume(place, change)
+    if place.batches:  # Otherwise the sampler has yet to draw its order.
+        generators.load(numbers[0])
+    again = list(itertools.islice(nexts(iterator), tap.redone))
+    generators.load(numbers[1])
+    again = again if repeats else []
+    tap.taken = at.batches - len(again)
+    return _Pass(tap, itertools.chain(again, nexts(iterator)), iterator)
