@@ -46,12 +46,12 @@ class ByTfIterator(ByIterator):
         return super().resume(at, change)
 
     def _iter(self, epoch: int) -> Iterator[Any]:
-        self._iterator: Iterator[Any] = iter(self.data)
+        self._iterator = super()._iter(epoch)
         if self._origin is not None:
             saved_epoch, state = self._origin
             # After a failed load, an iterator is empty.
             if state is not None and (not self._load(state) or epoch != saved_epoch):
-                self._iterator, self._origin = iter(self.data), None
+                self._iterator, self._origin = super()._iter(epoch), None
         self._details["origin"] = self._state()
         return self._iterator
 
