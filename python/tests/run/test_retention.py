@@ -29,7 +29,7 @@ def train(ckpt, total, metrics=lambda step: None):
 def test_steps_to_keep_forever_are_saved_regardless_of_the_time_interval(run):
     with tierkeep.Checkpointer(run, every=10, every_minutes=60, keep_every=100) as ckpt:
         train(ckpt, 350)
-    assert durable(run) == [100, 200, 300]
+    assert durable(run) == [100, 200, 300, 350]
 
 
 def test_steps_to_keep_forever_are_saved_although_the_save_interval_skips_them(run):

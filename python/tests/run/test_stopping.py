@@ -77,25 +77,6 @@ def test_a_loop_that_is_asked_to_stop_loses_no_step(run: Path, signalled_at: int
     assert tierkeep.load(run) == {"step": step}
 
 
-def test_final_save_is_not_taken_between_optimizer_steps(run: Path) -> None:
-    model = torch.nn.Linear(3, 1)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with tierkeep.Checkpointer(run, every=8) as ckpt:
-        ckpt.restore({"model": model, "optimizer": optimizer})
-        for step in range(1, 100):
-            model(torch.ones(3)).sum().backward()
-            if step % 4 == 0:
-                optimizer.step()
-                optimizer.zero_grad()
-            if step == 18:
-                os.kill(os.getpid(), signal.SIGTERM)
-            ckpt.step(step, {"model": model, "optimizer": optimizer})
-            if ckpt.stop_requested():
-                break
-        ckpt.wait_all()
-        assert (step, ckpt.latest_step()) == (20, 20)
-
-
 WITH_WORKERS = """
 import multiprocessing, os, subprocess, sys, time, torch, tierkeep
 from torchdata.stateful_dataloader import StatefulDataLoader

@@ -511,8 +511,8 @@ class Checkpointer:
             accumulate: The number of batches in each step, for gradient accumulation. The loop then
                 yields a list of this many batches. If you pass `total`, a list may have the last
                 batches of one epoch and the first of the next. If you pass `epochs`, a list never
-                spans two epochs, so the last list of an epoch may be shorter. If your data might
-                overwrite a batch with the next one, the list has a copy of that batch.
+                spans two epochs, so the last list of an epoch may be shorter. All batches but
+                the last are copies, unless they come from a list or from a loader's workers.
             restore: All other keyword arguments, such as `strict=False`, are passed to the method
                 `restore`. If you pass `read_only=True`, the loop also saves nothing.
 

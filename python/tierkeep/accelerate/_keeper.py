@@ -41,7 +41,7 @@ from tierkeep.accelerate import _common
 from tierkeep.accelerate._common import RankState, State, numbered
 from tierkeep.accelerate._compat import check_accelerator, prepared, save_hooks
 from tierkeep.accelerate._hooks import Hooks
-from tierkeep.accelerate._passes import FollowedPlace
+from tierkeep.accelerate._passes import FollowedPlace, unprepared
 from tierkeep.errors import InvalidError
 
 if TYPE_CHECKING:
@@ -155,7 +155,8 @@ class Keeper:
         )
         for place in self._places.values():
             place.saved_ranks = len(found.other_ranks) + 1 if found else self.ckpt.world_size
-        restored = held.fill(found, request)
+        extra = unprepared(found, len(prepared(self.accelerator).loaders)) if found else []
+        restored = held.fill(found, request, extra)
         if found is not None:
             self._untrained.resumed(found.step)
             self._hooks.load(found, lambda: held.first(found))
