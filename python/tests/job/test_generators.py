@@ -108,7 +108,7 @@ def test_object_that_yields_from_a_loader_resumes_like_the_plain_script(run, cap
     assert not warnings(caplog)
 
 
-class Tallying:
+class Counting:
     """It counts the rows that pass through it, and passes the batches on."""
 
     def __init__(self, loader):
@@ -126,8 +126,8 @@ class Tallying:
 def test_generator_sees_the_rows_that_it_sees_in_the_plain_script(run, caplog, shape, create):
     def data():
         seed_all(0)
-        tally = Tallying(create(range(14), 2, shuffle=True))
-        return shape(tally), tally.seen
+        counting = Counting(create(range(14), 2, shuffle=True))
+        return shape(counting), counting.seen
 
     for total in (5, 6, 12, 17, TOTAL):
         (plain, expected), (resumed, seen) = data(), data()

@@ -269,3 +269,18 @@ def test_two_ranks_that_never_close_store_their_last_and_best_steps(run, monkeyp
     steps = [info.step for info in tierkeep.Checkpointer(run).steps()]
     assert steps[-1] == 41
     assert 23 in steps or case != "best"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lasts", [(13, 14), (10, 14)])
+def test_ranks_that_end_at_different_steps_close_without_storing_one(run, lasts):
+    script = """
+        import sys, torch, tierkeep
+        torch.distributed.init_process_group("gloo")
+        with tierkeep.Checkpointer(sys.argv[1], every=10) as ckpt:
+            ckpt.restore(state := {"w": torch.zeros(2)})
+            for step in range(int(sys.argv[2 + ckpt.rank])):
+                ckpt.step(step + 1, state)
+    """
+    assert [ended(rank)[0] for rank in start(2, script, run, *lasts)] == [0, 0]
+    assert [info.step for info in tierkeep.steps(run)] == [10]

@@ -111,6 +111,7 @@ class Closer:
             TierkeepError: the job's result is not stored.
         """
         session, saved = self._session, self.saves.saved_step()
+        self.left_step.report_close(None if self.is_failing() else self._restorer.newest_step)
         if self.is_failing():
             return
         try:

@@ -15,7 +15,8 @@ only a clean close stores that state. The script may have changed it by then.
 - Nor does the next number, if the optimizer has stepped between `step` and the check for a stop.
 - All ranks save a step that may be half trained, or none does. A single rank's shard could
   otherwise complete a checkpoint that the others have saved as trained.
-- A rank waits for the others only for seconds, unless all have left the loop in the same step.
+- After a `break`, a rank waits for the others only for seconds, unless all have left in that step.
+- Ranks that end at different steps store none, because no checkpoint would become complete.
 - A loop that has not been left does not keep its state or its Checkpointer alive.
 """
 
@@ -29,11 +30,14 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from tierkeep._cluster.ranks.group import Group
+from tierkeep._cluster.ranks.store import until
 from tierkeep._run import _stop
 from tierkeep._run._session import IDLE_SECONDS, Session
 
 #: How long the other ranks may take to leave the loop too.
 _LEAVE_SECONDS = 10.0
+#: How often a rank that waits for the others' close asks whether one is lost.
+_LOSS_SECONDS = 2.0
 _TAG = "tierkeep.stopped_at:"
 _LEFT_TAG = "tierkeep.left_loop"
 
@@ -115,6 +119,9 @@ class LeftStep:
         self._left: Left | None = None
         self._attempt: str | None = None
         self._group: Group | None = None
+        #: Of a script that calls `step`: the ranks that will close, and the attempt's name.
+        self._closing: tuple[Group | None, str | None] = None, None
+        self._has_reported = False
 
     def follow(self, note_if_left: Callable[[], None]) -> None:
         """`take` calls this method of a loop, whose iterator may outlive the `for` statement."""
@@ -124,7 +131,17 @@ class LeftStep:
         self, step: int, state: Callable[[], Any], metrics: Mapping[str, float | None] | None
     ) -> None:
         """The script has passed `step`, which was not due, and may be its last."""
-        self._left = Left(step, state, metrics, is_complete=True)
+        session, self._left = self._session, Left(step, state, metrics, is_complete=True)
+        attempt = session.opened.attempt_name() if session.opened else None
+        if session.world_size > 1 and attempt != self._closing[1]:
+            self._closing = session.group("closing"), attempt  # It outlives the process group.
+
+    def report_close(self, reached: int | None) -> None:
+        """Call it before `take`. `reached` is None if this rank has failed."""
+        if (group := self._closing[0]) is not None and not self._has_reported:
+            self._has_reported = True
+            group.check_in(f"reached-{reached}")
+            group.check_in()
 
     def note(self, step: int, state: Any, metrics: dict[str, float] | None) -> None:
         """The loop was left in `step`. An exception may be on its way, so this never waits."""
@@ -155,10 +172,26 @@ class LeftStep:
         if left is None or left.step < reached or left.step <= saved:
             return None
         if left.is_complete:
-            return left if left.step == reached else None  # A restore may have gone back.
+            # A restore may have gone back.
+            return left if left.step == reached and self._have_all_reached(reached) else None
         if self._attempt != self._session.handle.attempt_name():
             return None  # The script has restored since.
         return left if self._session.world_size == 1 or self._have_all_left() else None
+
+    def _have_all_reached(self, step: int) -> bool:
+        """Waits until the others close, as the close of a saved step does."""
+        session, group = self._session, self._closing[0]
+        if session.settings["savers"] == [session.rank]:
+            return True
+        if group is None:
+            return session.rank in session.settings["savers"]
+        with contextlib.suppress(RuntimeError):  # The store has ended.
+            for _ in range(int(IDLE_SECONDS / _LOSS_SECONDS)):
+                is_over = until(group.have_all_checked_in, _LOSS_SECONDS, backoff=0.01)
+                if is_over or _stop.is_requested() or session.handle.find_loss([]) is not None:
+                    break
+            return group.have_all_checked_in(f"reached-{step}")
+        return False
 
     def _have_all_left(self) -> bool:
         """Ranks that have left together may close far apart, as after an evaluation on rank 0."""

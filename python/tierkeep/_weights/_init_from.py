@@ -315,7 +315,7 @@ class _Filling:
             self._optional = dict.fromkeys(new, True) | self._optional
         self._missing += [join_path(keys) for keys in missing if keys not in self._optional]
         if self._missing and self._is_strict:
-            unused = self._source.tensors.keys() - self._view.inputs(self._matched.values())
+            unused = _names(self._source) - self._view.inputs(self._matched.values())
             raise _incomplete(self._where, self._missing, sorted(unused))
         missing += [keys for keys in self._optional if keys not in self._weights]
         self._missing += [join_path(keys) for keys in missing if self._optional.get(keys)]
@@ -406,7 +406,9 @@ def _paths(source: Source, rename: _rename.Rename | None) -> dict[str, str]:
     """Maps the paths of the source's tensors, after `rename`, to their names."""
     paths = {name: name for name in source.tensors}
     if isinstance(source, Found):
-        paths = {path: tensor.name for path, tensor in _rename.tensors(source.tree)}
+        paths = {
+            path: tensor.name for path, tensor in _rename.tensors(split_record(source.tree)[0])
+        }
     if narrow := _narrow_dtypes(source):
         paths = {
             path.removesuffix("/values") if name.rstrip("#") in narrow else path: name
@@ -425,8 +427,13 @@ def _paths(source: Source, rename: _rename.Rename | None) -> dict[str, str]:
     return {new.removeprefix("/"): paths[old] for new, old in renamed.items()}
 
 
+def _names(source: Source) -> set[str]:
+    """The names of the source's tensors, without a checkpoint's gradients."""
+    return {name for name in source.tensors if _markers.GRADIENTS not in name}
+
+
 def _nothing(source: Source, weights: Iterable[Keys]) -> MismatchError:
-    there, here = sorted(source.tensors), sorted(map(join_path, weights))
+    there, here = sorted(_names(source)), sorted(map(join_path, weights))
     return MismatchError(
         "no tensor of the source has the name of a tensor in the state: the source has "
         f"{some(there) or 'none'}; the state has {some(here) or 'none'}"

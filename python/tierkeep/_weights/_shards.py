@@ -9,6 +9,7 @@ from tierkeep._base import _advice
 from tierkeep._restore import _rename
 from tierkeep._restore._builder import Key, Part, empty, key_of
 from tierkeep._state import _encoded, _markers, _types
+from tierkeep._state._script import split_record
 from tierkeep._tierkeep import Found
 from tierkeep._weights._files import name_of
 from tierkeep.errors import MismatchError
@@ -26,7 +27,7 @@ class Shards:
         self._places: dict[str, list[tuple[int, str]]] = {}
         for rank, found in shards:
             elsewhere = found.elsewhere
-            for path, tensor in _rename.tensors(found.tree):
+            for path, tensor in _rename.tensors(split_record(found.tree)[0]):
                 # Only one rank stores a replicated tensor.
                 place = (elsewhere.get(tensor.name, rank), tensor.name)
                 places = self._places.setdefault(path, [])

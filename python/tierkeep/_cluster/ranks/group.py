@@ -166,16 +166,16 @@ class Group:
             return None
         return None if _late_ranks(answer) else _value(answer)
 
-    def check_in(self) -> None:
+    def check_in(self, name: str = "checked-in") -> None:
         """Counts this rank for `have_all_checked_in`, once. Waits for no other rank."""
         assert self._store is not None
         with contextlib.suppress(RuntimeError):  # The store has ended.
-            self._store.count_in(f"{self._prefix}/checked-in", self.rank)
+            self._store.count_in(f"{self._prefix}/{name}", self.rank)
 
-    def have_all_checked_in(self) -> bool:
+    def have_all_checked_in(self, name: str = "checked-in") -> bool:
         """Raises `RuntimeError` if the store has ended."""
         assert self._store is not None
-        return self._store.count(f"{self._prefix}/checked-in") >= self.size
+        return self._store.count(f"{self._prefix}/{name}") >= self.size
 
     def _round(
         self, name: str, report: Callable[[], Any] | None, judge: Judge, seconds: float, wait: _Wait
