@@ -133,10 +133,10 @@ def main(base: str, *, only_prints: bool) -> int:
     )
     variables = [] if "slow-rust" in chosen.stages else [f"SLOW_PART={' '.join(chosen.rust)}"]
     code = stages.main(groups(chosen, has_system=has_system), variables)
-    left = f"{len(tests - chosen.python)} of {len(tests)} Python test files did not run in full"
-    print(
-        f"\n{'FAILED' if code else 'Passed'}. {left}, and the first lines list what was left out."
-    )
+    left = f"{len(tests - chosen.python)} of {len(tests)} Python test files were not chosen in full"
+    tiers_left = "long" if is_root else "long or system"
+    print(f"\n{'FAILED' if code else 'Passed'}. No {tiers_left} test ran, and {left}.")
+    print("The first lines list what was left out.")
     return code
 
 
