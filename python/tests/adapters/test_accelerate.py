@@ -578,11 +578,13 @@ def test_step_within_an_accumulation_resumes_exactly(run: Path) -> None:
     def train(path: Path, last: int) -> list[Any]:
         torch.manual_seed(0)
         own, net = accelerator(), nn.Linear(6, 1)
-        net, optimizer = own.prepare(net, torch.optim.AdamW(net.parameters()))
+        loader = torch.utils.data.DataLoader(range(1, 9))
+        net, optimizer, loader = own.prepare(net, torch.optim.AdamW(net.parameters()), loader)
         with Keeper(own, path, every=3) as keeper:
             found = keeper.restore()
             assert (found.step if found else 0) == 3 * (last == 8 and path == run)
-            for step in range(found.step + 1 if found else 1, last + 1):
+            net.zero_grad()  # As at the top of each epoch.
+            for step in itertools.takewhile(last.__ge__, map(int, loader)):
                 with own.accumulate(net):
                     own.backward(net(torch.arange(6.0).mul(step).sin()).square().sum())
                     optimizer.step()

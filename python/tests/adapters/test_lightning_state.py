@@ -15,7 +15,8 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 from torchmetrics.classification import BinaryAUROC, BinaryAveragePrecision
 
-from tierkeep.lightning import CheckpointCallback, _metrics
+from tierkeep._state.torch import _metrics
+from tierkeep.lightning import CheckpointCallback
 
 pytestmark = [
     pytest.mark.slow,
@@ -162,7 +163,7 @@ def test_job_continues_as_without_tierkeep(run, caplog, starts):
 def test_metric_with_too_many_predictions_is_left_out(run, caplog, monkeypatch, limit, value):
     monkeypatch.setattr(_metrics, limit, value)
     fit(run, dies=8)
-    assert caplog.text.count("the checkpoint lacks the metric logged,") == 1
+    assert caplog.text.count("the checkpoint lacks the metric model/logged,") == 1
     seen, plain = fit(run), fit(None)
     assert seen["epoch 2"]["best"] == 9
     assert seen["epoch 3"] == plain["epoch 3"]

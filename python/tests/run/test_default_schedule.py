@@ -94,20 +94,34 @@ def test_longer_run_equals_a_plain_script_whatever_followed_the_loop(
     assert same(state["model"].state_dict(), plain["model"].state_dict())
 
 
-@pytest.mark.parametrize("closes", [True, False])
-def test_job_fails_if_its_last_step_cannot_be_stored(run, closes):
+@pytest.mark.parametrize("end", ["ckpt.close()", "pass", "atexit.register(ckpt.close)"])
+def test_job_fails_if_its_last_step_cannot_be_stored(run, end):
     script = """
-        import datetime, sys, tierkeep
+        import atexit, datetime, sys, tierkeep
         ckpt, state = tierkeep.Checkpointer(sys.argv[1], every=2, disk_every=100), {"at": None}
         for step in (1, 2, 3):
             ckpt.step(step, state)
         state["at"] = datetime.datetime.now()
-        sys.argv[2] == "True" and ckpt.close()
+        exec(sys.argv[2])
     """
-    code, _, log = ended(*start(1, script, run, closes))
+    code, _, log = ended(*start(1, script, run, end))
     assert code == 1
     assert "the last step, 3, could not be stored at the close" in log
     assert [(info.step, "disk" in info.tiers) for info in tierkeep.steps(run)] == [(2, True)]
+
+
+@pytest.mark.parametrize("end", ["sys.exit(3)", "atexit.register(ckpt.close); 1 / 0"])
+def test_script_that_fails_without_closing_stores_no_last_step(run, end):
+    script = """
+        import atexit, sys, tierkeep
+        ckpt = tierkeep.Checkpointer(sys.argv[1], every=2)
+        ckpt.restore({})
+        for step in (1, 2, 3):
+            ckpt.step(step, {})
+        exec(sys.argv[2])
+    """
+    assert ended(*start(1, script, run, end))[0] in (1, 3)
+    assert tierkeep.latest_step(run) == 2
 
 
 @pytest.mark.parametrize("is_earlier", [False, True])

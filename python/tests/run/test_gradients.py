@@ -11,6 +11,7 @@ import exports
 import processes
 import pytest
 import torch
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 import tierkeep
 from tierkeep._restore._gradients import shares
@@ -206,6 +207,72 @@ def test_stop_does_not_wait_for_the_update(run, stop):
                 signal.raise_signal(signal.SIGTERM)
             ckpt.step(step, job.state)
     assert step == tierkeep.latest_step(run) == stop
+
+
+@pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
+@pytest.mark.parametrize("to_none", [True, False])
+@pytest.mark.parametrize("last", [3, 6, 7])
+def test_script_that_clears_at_the_top_of_each_epoch_resumes_exactly(run, last, to_none):
+    """An epoch has 6 steps, so the script itself drops the gradients of steps 5 and 6."""
+
+    def train(path, until):
+        job, loader = Job(), StatefulDataLoader(range(6))
+        state = {**job.state, "loader": loader, "epoch": 0}
+        with tierkeep.Checkpointer(path, every=1) as ckpt:
+            step = found.step if (found := ckpt.restore(state)) else 0
+            for epoch in range(state["epoch"], 2):
+                state["epoch"] = epoch
+                job.model.zero_grad(to_none)
+                for _ in loader:
+                    job.train(step := step + 1)
+                    ckpt.step(step, state)
+                    if step == until:
+                        return None
+        return job.weights()
+
+    train(run, last)
+    assert train(run, None) == train(run.with_name("plain"), None)
+
+
+BRANCHES = """
+    import contextlib, sys, torch, torch.distributed as dist, tierkeep
+
+    dist.init_process_group("gloo")
+    rank = dist.get_rank()
+
+    class Model(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.heads = torch.nn.ModuleList(torch.nn.Linear(2, 1) for _ in range(3))
+            self.register_buffer("center", torch.zeros(2))
+
+        def forward(self, x, head):
+            return self.heads[head](x - self.center.lerp_(x, 0.5))
+
+    def train(run, last):
+        torch.manual_seed(0)
+        inner = Model()
+        model = torch.nn.parallel.DistributedDataParallel(inner, find_unused_parameters=True)
+        optimizer = torch.optim.AdamW(model.parameters(), 0.1)
+        with tierkeep.Checkpointer(f"{sys.argv[1]}/{run}") as ckpt:
+            for step in ckpt.loop({"model": inner, "optimizer": optimizer}, last):
+                with model.no_sync() if step % 4 else contextlib.nullcontext():
+                    x = torch.tensor([step, 3.0 * rank]).sin()
+                    model(x, int(step % 4 == 1 + rank)).square().sum().backward()
+                if step % 4 == 0:
+                    optimizer.step()
+                    optimizer.zero_grad()
+        return [one.tolist() for one in inner.state_dict().values()]
+
+    train("resumed", 6)
+    assert train("resumed", 12) == train("plain", 12)
+"""
+
+
+@pytest.mark.slow
+def test_ddp_remembers_what_no_sync_has_used_and_not_sent(run):
+    for code, _, log in list(map(processes.ended, processes.start(2, BRANCHES, run))):
+        assert code == 0, log
 
 
 def test_shares_keep_the_mean_and_read_each_rank_about_once():

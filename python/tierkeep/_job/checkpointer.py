@@ -42,7 +42,7 @@ from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._rename import Rename
 from tierkeep._restore._request import Request
 from tierkeep._run import _atexit
-from tierkeep._run._abort import is_success
+from tierkeep._run._abort import is_exiting, is_success
 from tierkeep._run._closer import Closer
 from tierkeep._run._events import Callback
 from tierkeep._run._policy import Policy
@@ -52,7 +52,7 @@ from tierkeep._run._saves import Saves, storage_failures
 from tierkeep._run._schedule import Schedule
 from tierkeep._run._session import FENCE_SECONDS, Session
 from tierkeep._state._script import has_room_for_record
-from tierkeep._tierkeep import Save
+from tierkeep._tierkeep import Save, fail_at_exit
 from tierkeep.errors import CorruptError, InvalidError, TierkeepError
 
 if TYPE_CHECKING:
@@ -993,7 +993,12 @@ class Checkpointer:
         """
         was_training = self._session.is_usable and self._restorer.has_begun
         was_training &= not self._closer.is_failing()
-        self._closer.close(None if timeout_s is None else seconds("timeout_s", timeout_s))
+        try:
+            self._closer.close(None if timeout_s is None else seconds("timeout_s", timeout_s))
+        except TierkeepError:
+            if is_exiting():  # Python ignores the errors of the script's own exit handlers.
+                fail_at_exit()
+            raise
         if was_training and not self._schedule.has_stopped and self._is_left_to_launcher():
             launcher.finish_own_loop()
 

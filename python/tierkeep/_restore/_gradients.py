@@ -20,8 +20,8 @@ from tierkeep._restore._builder import Builder, Part, without_tensors
 from tierkeep._restore._plan import RestoreOptions
 from tierkeep._state import _markers, _sharded
 from tierkeep._state._script import Record, split_record
-from tierkeep._state.torch import _fsdp2
-from tierkeep._state.torch._gradients import Entry, Gradients, Named
+from tierkeep._state.torch import _ddp, _fsdp2, _tensors
+from tierkeep._state.torch._gradients import Entry, Gradients, Named, are_zero
 from tierkeep._tierkeep import Found
 
 logger = logging.getLogger("tierkeep")
@@ -80,12 +80,11 @@ def read(
             "those of %s, so the next update lacks them",
             *(found.step, some(dropped)),
         )
-    has_local = any("local" in row.entry for row in rows)
-    if options.rank == 0 and has_local and len(savers) < (record.world_size or 0):
+    is_unsynced = any(row.entry.get("is_unsynced") for row in rows)
+    if options.rank == 0 and is_unsynced and len(savers) < (record.world_size or 0):
         logger.warning(
-            "step %d has the unused gradients of only the ranks that save. If those of the others "
-            "differed, as under DDP's no_sync, the next update lacks them. To keep them, leave "
-            "out ranks=",
+            "step %d was saved under DDP's no_sync, and has the gradients of only the ranks that "
+            "save, so the next update lacks the others. To keep them, leave out ranks=",
             found.step,
         )
     return functools.partial(_put, live, rows)
@@ -145,9 +144,28 @@ def _put(live: Gradients, rows: list[_Saved]) -> None:
         if key in stale:
             _fsdp2.set_unreduced(one, None)
     _fsdp2.gather_once(live.sharded, [row.named.managed for row in rows if "local" in row.entry])
+    unsynced = (row for row in rows if row.entry.get("is_unsynced") and row.local is not None)
+    _ddp.resume_unsynced({id(row.named.param) for row in unsynced})
+    _give(live, rows)
+    if waiting := [row for row in rows if row.entry.get("is_waiting")]:
+        live.put_again = functools.partial(_put_again, live, waiting)
+
+
+def _put_again(live: Gradients, rows: list[_Saved]) -> None:
+    """Undoes a `zero_grad` that only the restart has caused. It is for gradients whose optimizer
+    has not stepped in the saved step, unless a loss scale has made it skip that step.
+    """
+    saved = (one for row in rows for one in (row.sharded, row.local) if one is not None)
+    parts = (one.coalesce().values() if one.is_sparse else _tensors.local(one) for one in saved)
+    now = (row.named.param.grad for row in rows)
+    if are_zero(one for one in now if one is not None) and all(p.isfinite().all() for p in parts):
+        _give(live, rows)
+
+
+def _give(live: Gradients, rows: list[_Saved]) -> None:
     for (_, param, managed), entry, sharded, local in rows:
         if sharded is not None:
-            _set(param, sharded)
+            _set(param, sharded.clone())
         if local is not None and managed is not None:
             _fsdp2.set_unreduced(managed, _like(_fsdp2.unsharded(managed), local, entry))
         elif local is not None:
@@ -162,12 +180,13 @@ def _like(param: Any, local: Any, entry: Entry) -> Any:
     """A saved gradient on the device of `param`, and in its layout."""
     if "partial" not in entry:
         if local.is_sparse:
-            return local.to(param.device)
+            return local.to(param.device, copy=True)
         return _sharded.empty_like(param, local.dtype).copy_(local)
     tensor = sys.modules["torch"].distributed.tensor
     pairs = zip(entry["partial"], param.placements, strict=True)
     placements = [tensor.Partial(how) if how else own for how, own in pairs]
     form = {"shape": param.shape, "stride": param.stride()}
+    local = local.clone()
     return tensor.DTensor.from_local(local, param.device_mesh, placements, run_check=False, **form)
 
 

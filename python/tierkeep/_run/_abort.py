@@ -36,13 +36,33 @@ _SIGNAL_CODES = range(129, 160)
 
 #: The sessions that record an abort.
 _watched: weakref.WeakSet[Session] = weakref.WeakSet()
+#: A call of `sys.exit` since the newest step.
+_exit: SystemExit | None = None
 
 
 def watch(session: Session) -> None:
     """Called when training begins."""
+    forget_exit()
+    session.changes.patch(sys, "exit", _noting_exit)
     if session.is_first:
         _watched.add(session)
-        session.changes.patch(sys, "exit", _noting_exit)
+
+
+def forget_exit() -> None:
+    """Training goes on, so the script has caught any earlier `SystemExit`."""
+    global _exit
+    _exit = None
+
+
+def is_exiting() -> bool:
+    """Whether the script has ended, as in a handler of `atexit`."""
+    return not threading.main_thread().is_alive()
+
+
+def current_error() -> BaseException | None:
+    """The exception that is being handled, or else the one that has ended the script."""
+    ended = (getattr(sys, "last_value", None) or _exit) if is_exiting() else None
+    return sys.exc_info()[1] or ended
 
 
 def end_with(session: Session, step: int) -> None:
@@ -74,8 +94,9 @@ def shown_after(seconds: float) -> contextlib.AbstractContextManager[None]:
 def _noting_exit(original: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(original)
     def noting_exit(status: object = None, /) -> Any:
+        global _exit
         if threading.current_thread() is threading.main_thread():
-            error = SystemExit(status)
+            _exit, error = SystemExit(status), SystemExit(status)
             error.__context__ = sys.exc_info()[1]
             for session in list(_watched):
                 _note(session, error)

@@ -41,7 +41,9 @@ class Closer:
 
     def is_failing(self) -> bool:
         """Whether the caller runs because of an exception, as in a `finally` block."""
-        error = sys.exc_info()[1]
+        error = _abort.current_error()
+        if isinstance(error, SystemExit) and self._schedule.has_stopped:
+            return False
         return not _abort.is_success(error) and id(error) != self._earlier_error
 
     def close(self, timeout_s: float | None) -> None:

@@ -28,7 +28,7 @@ from tierkeep._base._facts import Restored
 from tierkeep._base._notes import add_note
 from tierkeep._base.settings._checks import count
 from tierkeep._restore import _gradients
-from tierkeep._restore._builder import collector_paused
+from tierkeep._restore._builder import collector_paused, without_tensors
 from tierkeep._restore._plan import RestoreOptions, planned
 from tierkeep._restore._request import Request
 from tierkeep._restore._trainable import Repeats
@@ -46,9 +46,9 @@ from tierkeep._run.checks.base import Check, Facts
 from tierkeep._state import _tree
 from tierkeep._state._paths import Exclude, Include
 from tierkeep._state._script import Script, Values, split_record
-from tierkeep._state.torch import _fsdp1, _late_ddp, _loader_start
+from tierkeep._state.torch import _fsdp1, _late_ddp, _loader_start, _metrics
 from tierkeep._state.torch._gradients import Gradients
-from tierkeep._tierkeep import Found
+from tierkeep._tierkeep import Found, split_path
 from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
@@ -181,6 +181,7 @@ class Restorer:
         self.gradients = Gradients(session.changes)
         #: Gives the restored gradients to their parameters.
         self._put_gradients: Callable[[], None] | None = None
+        self._metrics: _metrics.Saved = {}
         #: Whether the job will call `begin_steps`. If not, a restore puts everything back at once.
         self.begins_later = False
         self.script = Script(session.rank, session.world_size, session.trainable, self.gradients)
@@ -261,8 +262,12 @@ class Restorer:
                 self._begin_training(state, restored.state if restored else state, request)
                 if found is not None and self._session.status.is_automatic:
                     self._session.status.resumed(found.step)
-            if not self.begins_later:
+            if self.begins_later:  # The job may have no step left.
+                _metrics.fill(self.gradients.modules, self._metrics)
+            else:
                 self._put_back()
+            if self.gradients.put_again is not None:
+                _loader_start.defer(state, self.gradients.continue_epoch)
         return restored
 
     @contextlib.contextmanager
@@ -318,6 +323,11 @@ class Restorer:
             self._put_gradients = _gradients.read(
                 found, record, restored.state, self.gradients, options
             )
+            # Another rank's metrics would count twice.
+            if record is not None and record.metrics and record.rank == session.rank:
+                saved = without_tensors(record.metrics, ()).items()
+                is_excluded = Exclude(request.exclude).covers
+                self._metrics = {k: v for k, v in saved if not is_excluded(tuple(split_path(k)))}
         # A script that goes back during its training keeps what it has frozen by then.
         line = repeats.finish(sets_switches=not self.script.has_saved) if repeats else None
         _late_ddp.include(repeats.frozen if repeats else [], session.changes)
@@ -333,9 +343,12 @@ class Restorer:
         self.begins_later = False
         self._session.trainable.modes.end_setup()
         self._put_back()
+        self.gradients.put_again = None
 
     def _put_back(self) -> None:
         self._session.trainable.modes.put_back()
+        _metrics.fill(self.gradients.modules, self._metrics)
+        self._metrics = {}
         put, self._put_gradients = self._put_gradients, None
         if put is not None:
             put()
@@ -510,7 +523,7 @@ class Restorer:
                 self.script.record_rollbacks([str(rollback_to), str(given)])
         if found is None and how == "newest" and self._session.rank == 0:
             self._session.check_own_folder()
-        if found is not None and how == "newest" and not is_named:
+        if found is not None and how == "newest":
             self._warn_if_saved_after_stop(found)
         if found is None and self.branch is not None:
             self._lacks_source = True
@@ -578,7 +591,7 @@ class Restorer:
         return request.skip
 
     def _warn_if_saved_after_stop(self, found: Found) -> None:
-        """The core resumes from such a step only if the step of the stop is gone."""
+        """The core resumes from such a step only if it is named, or the stop's step is gone."""
         stop = stopped_at(found.meta["tags"])
         if stop is not None and self._session.rank == 0:
             logger.warning(

@@ -14,7 +14,7 @@ from typing import Any
 
 from tierkeep._base import _advice
 from tierkeep._base.settings._checks import integer
-from tierkeep._run import _stop, _supervisor
+from tierkeep._run import _abort, _stop, _supervisor
 from tierkeep._run._agreement import Agreement
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._session import Session
@@ -145,6 +145,7 @@ class Schedule:
             self._session.trainable.end_setup()
             self._restorer.after_stop.note_trained()
             self._restorer.gradients.end_step()
+            _abort.forget_exit()
             if (handle := self._session.opened) is not None and number < 2**64:
                 handle.note_step(number)
             self._session.note_progress()

@@ -39,6 +39,7 @@ from tierkeep._state.torch import _data_position, _tensors, _wrappers
 from tierkeep._state.torch._addresses import Options
 from tierkeep._state.torch._expanded import stand_in
 from tierkeep._state.torch._gradients import Gradients
+from tierkeep._state.torch._metrics import Metrics
 from tierkeep._state.torch._placement import param_devices
 from tierkeep._state.torch._trainable import Trainable
 from tierkeep._state.torch._trained import Base, Trained
@@ -120,6 +121,8 @@ class Record(NamedTuple):
     param_devices: list[str] | None = None
     #: The stored tree of `Gradients.to_save`.
     gradients: Any = None
+    #: The stored tree of `Metrics.to_save`.
+    metrics: Any = None
 
     def settings(self) -> Values:
         """`values`, with the number of ranks that they were chosen for."""
@@ -208,6 +211,7 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
         )._replace(
             loop=fields.get("progress", fields.get("loop")),
             gradients=fields.get(_markers.GRADIENTS),
+            metrics=fields.get("metrics"),
             trainable=members.get("trainable"),
             source_files=members.get("source_files"),
             replaced=members.get("replaced"),
@@ -237,7 +241,7 @@ class Script:
         self.seeds: dict[str, int] = {}
         self._forms: int | None = None
         self._params, self._models = _Params(), Models()
-        self._options = Options()
+        self._options, self._metrics = Options(), Metrics()
         self._devices: list[str] | None = None
         self._replaced: dict[str, list[str]] = {}
         # Those of the current state, by the model's id.
@@ -322,10 +326,12 @@ class Script:
             self._replaced, self._stored = replaced, None
         if self._models.update(state):
             self._stored = None
-        gradients = self._gradients.to_save()
+        metrics = self._metrics.to_save(self._gradients.modules)
+        more = {"metrics": metrics, _markers.GRADIENTS: self._gradients.to_save()}
+        more = {name: part for name, part in more.items() if part}
         has_content = self.loop or self._inputs or self._params.names or self._models.records()
         has_history = self.rollbacks or self._settings or self._changes or self._parent
-        if self._before is None and not (has_content or has_history or gradients):
+        if self._before is None and not (has_content or has_history or more):
             return state
         if self._devices is None:
             self._devices = param_devices(state)
@@ -354,10 +360,8 @@ class Script:
         fields: dict[str, Any] = {**self._stored}
         if self.loop is not None:
             fields |= {"models": fields.get("models", "[]"), "progress": self.loop()}
-        if gradients is None:
-            return _with_record(state, _record(**fields))
-        record = _record(**fields, **{_markers.GRADIENTS: gradients})
-        if not _tree.is_object(state):
+        record = _record(**fields, **more)
+        if not (more and _tree.is_object(state)):
             return _with_record(state, record)
         copy = stand_in(state, ())
         vars(copy)["state"] = _with_record(copy.state, record)

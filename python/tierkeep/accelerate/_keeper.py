@@ -281,6 +281,7 @@ class Keeper:
     def _place(self, index: int, loader: Any) -> FollowedPlace:
         if id(loader) not in self._places:
             job = followed.Shared(self.ckpt.rank, self.ckpt.world_size, self._job.changes)
+            job = dataclasses.replace(job, on_continue=self._job.continue_epoch)
             self._places[id(loader)] = FollowedPlace(loader, numbered("dataloader", index), job)
         return self._places[id(loader)]
 

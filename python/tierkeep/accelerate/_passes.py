@@ -111,6 +111,8 @@ class FollowedPlace(Place):
 
     def follow(self, source: Any) -> Iterator[Any]:
         """A pass over `source`, which is the loader or the result of `skip_first_batches`."""
+        if self.is_within_pass and self._shared.on_continue is not None:
+            self._shared.on_continue()
         current = self._reading(functools.partial(self._begin, source))
         try:
             if self.skipped[0]:

@@ -8,15 +8,13 @@ from typing import Any
 
 from tierkeep._base.settings._versions import is_before, require, require_names
 from tierkeep._job.patches import replaced
-from tierkeep._state._types import is_a
 
 #: Names of objects that exist only later, or only in some jobs: loaders and their iterators,
-#: metrics, callbacks, launchers, and the optimizer's wrapper.
+#: callbacks, launchers, and the optimizer's wrapper.
 _UNCHECKED = (
-    *("_iterator", "_consumed", "_flattened", "_sampler", "_defaults"),
+    *("_iterator", "_consumed", "_flattened", "_sampler"),
     *("_early_exit", "_internal_optimizer_metadata", "_scheduler_state", "_BatchNorm"),
     *("_optimizer", "_load_state", "_start_method"),
-    *("_update_count", "_base_metric", "_num_vals_seen"),
 )
 
 #: The methods of `ModelCheckpoint` and `EarlyStopping` that the callback wraps.
@@ -249,22 +247,6 @@ def saves_only_after_validation(writer: Any) -> bool:
 
 def inner_optimizer(optimizer: Any) -> Any:
     return getattr(optimizer, "_optimizer", optimizer)
-
-
-def metric_states(owner: Any) -> Any:
-    """The names of the states of a metric of torchmetrics, or None for another object."""
-    return getattr(owner, "_defaults", {}) if is_a(owner, "torchmetrics", "Metric") else None
-
-
-def metric_values(owner: Any) -> dict[str, Any]:
-    """The attributes in which a metric of torchmetrics has gathered something. `MinMaxMetric` and
-    `Running` have some that are no states.
-    """
-    if (states := metric_states(owner)) is None:
-        return {}
-    names = [*states, "_update_count"] if getattr(owner, "_update_count", 1) else []
-    names += ["min_val", "max_val"] if hasattr(owner, "_base_metric") else ["_num_vals_seen"]
-    return {name: vars(owner)[name] for name in names if name in vars(owner)}
 
 
 def module_from(saving: Any, cls: type, checkpoint: dict[str, Any], **options: Any) -> Any:

@@ -26,8 +26,9 @@ import torch
 from tierkeep._job.patches import replaced, wrapped
 from tierkeep._state._rng import Rng, differing, plain
 from tierkeep._state._tree import is_object
+from tierkeep._state.torch import _metrics
 from tierkeep._state.torch._copies import copied
-from tierkeep.lightning import _compat, _host, _repeats
+from tierkeep.lightning import _host, _repeats
 
 logger = logging.getLogger("tierkeep")
 
@@ -139,7 +140,7 @@ def _unchanged(trainer: Any, base: Collection[str]) -> Iterator[None]:
     buffers = {name: copied(module.get_buffer(name)) for name in names}
     dicts = [one for it in optimizers for one in (vars(it), it.state, *it.param_groups)]
     dicts += [vars(config.scheduler) for config in trainer.lr_scheduler_configs]
-    dicts += [vars(one) for one in module.modules() if _compat.metric_states(one) is not None]
+    dicts += [vars(one) for one in module.modules() if _metrics.states_of(one) is not None]
     before = [dict(one) for one in dicts]
     yield
     for now, old in zip(dicts, before, strict=True):

@@ -224,7 +224,6 @@ class Start:
         """
         call_hooks()
         self.job.begin_steps()
-        self.rest.metrics.put_back()
 
     def repeat_end(self, keeper: object, put_files_back: Callable[[], None]) -> None:
         """Lightning skips `on_train_end` if no step is left. But that hook comes after the last

@@ -40,6 +40,8 @@ class Shared:
     changes: Changes
     #: As in `Context`.
     may_be_moved: bool = False
+    #: Called when a restored loader continues within its pass.
+    on_continue: Callable[[], None] | None = None
 
 
 def _check(values: State) -> None:

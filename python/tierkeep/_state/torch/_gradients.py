@@ -13,7 +13,7 @@ from __future__ import annotations
 import itertools
 import sys
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from tierkeep._base._changes import Changes
@@ -21,7 +21,7 @@ from tierkeep._state import _tree
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._types import is_copy, is_module
 from tierkeep._state._variables import attributes
-from tierkeep._state.torch import _fsdp2, _optimizers, _reach, _tensors
+from tierkeep._state.torch import _ddp, _fsdp2, _optimizers, _reach, _tensors
 from tierkeep._state.torch._hooks import add_hook, uncompiled
 from tierkeep._state.torch._trained import model_of
 
@@ -50,6 +50,9 @@ class Gradients:
         self._modules: weakref.WeakValueDictionary[Keys, Any] = weakref.WeakValueDictionary()
         self._optimizers: weakref.WeakValueDictionary[Keys, Any] = weakref.WeakValueDictionary()
         self._sharded: list[weakref.ref[Any]] = []
+        self._wrappers: list[weakref.ref[Any]] | None = None
+        #: From a restore until training goes on: see `_restore/_gradients.py`.
+        self.put_again: Callable[[], None] | None = None
         #: The ids of the optimizers' parameters, and the layers that have other parameters.
         self._trained: set[int] = set()
         self._other_layers: list[weakref.ref[Any]] = []
@@ -77,7 +80,7 @@ class Gradients:
     def watch(self, state: Any) -> None:
         """Call it with the state that training begins with, and if its objects have changed."""
         self._add_hook()
-        self._zeros = [], {}
+        self._zeros, self._wrappers = ([], {}), None
         self._modules.clear()
         self._optimizers.clear()
         for part in (self.shared, state) if self._is_hooked else ():
@@ -95,6 +98,11 @@ class Gradients:
         self._other_layers = [weakref.ref(one) for one in layers if self._others_of(one)]
 
     @property
+    def modules(self) -> dict[Keys, Any]:
+        """The modules of the state, also those in attributes of its objects."""
+        return dict(self._modules)
+
+    @property
     def optimizers(self) -> list[Any]:
         """The optimizers of the state."""
         return list({id(one): one for one in self._optimizers.values()}.values())
@@ -110,6 +118,7 @@ class Gradients:
 
     def note_update(self, optimizer: Any) -> None:
         self._updates += any(optimizer is one for one in self._optimizers.values())
+        self.put_again = None
         self.note_used(itertools.chain(_params(optimizer), self._other_params()))
 
     def note_used(self, params: Iterable[Any]) -> None:
@@ -124,6 +133,15 @@ class Gradients:
     def end_step(self) -> None:
         """Training has reached a new step."""
         self._steps += 1
+        self.put_again = None
+
+    def continue_epoch(self) -> None:
+        """A restored loader continues within its epoch. To get there, the script has repeated the
+        epoch's beginning, where it may clear its gradients.
+        """
+        put, self.put_again = self.put_again, None
+        if put is not None:
+            put()
 
     def _others_of(self, layer: Any) -> list[Any]:
         params = attributes(layer).get("_parameters", {}).items()
@@ -133,18 +151,21 @@ class Gradients:
         """Those that no optimizer has, such as the model's beside master weights."""
         return (param for ref in self._other_layers for param in self._others_of(ref()))
 
+    def _recent(self) -> dict[int, _Used]:
+        """The updates in the newest step."""
+        used = {key: one for key, one in self._used.items() if one[0] >= self._steps - 1}
+        trained = filter(None, (list(map(id, _params(one))) for one in self.optimizers))
+        if any(map(used.keys().isdisjoint, trained)):
+            for param in self._other_params():  # That optimizer may yet get these gradients.
+                used.pop(id(param), None)
+        return used
+
     def changed(self) -> tuple[list[Any], list[Any]]:
         """The parameters whose gradients no update has used as they are. The second list has those
         whose gradients were changed in place after the update.
         """
-        used = {key: one for key, one in self._used.items() if one[0] >= self._steps - 1}
-        trained = [list(_params(one)) for one in self.optimizers]
-        others = list(self._other_params())
-        new, edited = [], []
-        # Any optimizer that has not stepped may yet get these gradients.
-        if not all(any(id(param) in used for param in params) for params in trained if params):
-            new, others = [param for param in others if param.grad is not None], []
-        for param in itertools.chain(others, *trained):
+        used, new, edited = self._recent(), [], []
+        for param in itertools.chain(self._other_params(), *map(_params, self.optimizers)):
             if (gradient := param.grad) is None:
                 continue
             _, seen, version = used.get(id(param), (0, None, 0))
@@ -161,7 +182,7 @@ class Gradients:
     def named(self) -> dict[str, Named]:
         """The parameters under all their names. Those in modules come first."""
         managed = _fsdp2.managed(self.sharded)
-        of_modules = _reach.named_params(dict(self._modules)).items()
+        of_modules = _reach.named_params(self.modules).items()
         found = {name: (one.keys, one.value) for name, one in of_modules}
         for keys, optimizer in self._optimizers.items():
             found |= {place((*keys, n)): (keys, one) for n, one in enumerate(_params(optimizer))}
@@ -176,7 +197,7 @@ class Gradients:
         if not (new or edited or unreduced):
             return None
         # For all of them together, because one rank's part of a single gradient may well be zero.
-        zeros = list(map(id, edited)) if _are_zero(param.grad for param in edited) else []
+        zeros = list(map(id, edited)) if are_zero(param.grad for param in edited) else []
         stored = set(map(id, new if zeros else new + edited))
         if stored or unreduced:
             return self._entries(stored, set(zeros), unreduced)
@@ -184,10 +205,17 @@ class Gradients:
             self._zeros = zeros, self._entries(stored, set(zeros), unreduced)
         return self._zeros[1] if zeros else None
 
+    def _unsynced(self) -> set[int]:
+        if self._wrappers is None:
+            self._wrappers = list(map(weakref.ref, _ddp.wrappers()))
+        wrappers = filter(_ddp.is_unsynced, (ref() for ref in self._wrappers))
+        return {id(param) for one in wrappers for param in one.parameters()}
+
     def _entries(
         self, stored: set[int], zeros: set[int], unreduced: dict[int, Any]
     ) -> dict[str, Any]:
         entries: dict[str, Any] = {}
+        updated, unsynced = self._recent(), self._unsynced() if stored else ()
         firsts = {id(one.param): (name, one.param) for name, one in reversed(self.named().items())}
         for key, (name, param) in firsts.items():
             entry: Entry = {}
@@ -198,6 +226,8 @@ class Gradients:
             if key in unreduced:
                 own = unreduced[key]
                 entry |= {"is_lost": True} if own is None else _form(own) | entry | _of_rank(own)
+            if entry:
+                entry |= {"is_waiting": key not in updated, "is_unsynced": key in unsynced}
             if entry or key in zeros or param.requires_grad:
                 entries[name] = entry or (0 if key in zeros else {})
         return entries
@@ -236,7 +266,7 @@ def _of_rank(gradient: Any) -> Entry:
     return {"local": _tensors.local(gradient).detach(), "partial": partial}
 
 
-def _are_zero(gradients: Iterable[Any]) -> bool:
+def are_zero(gradients: Iterable[Any]) -> bool:
     """`zero_grad(set_to_none=False)` leaves zeros. This waits once for each device."""
     torch, groups = sys.modules["torch"], dict[Any, list[Any]]()
     for local in map(_tensors.local, gradients):

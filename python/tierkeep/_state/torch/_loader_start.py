@@ -20,7 +20,7 @@ import contextlib
 import copy
 import itertools
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from tierkeep._base import _advice
@@ -38,9 +38,9 @@ _PACKAGE = "torchdata.stateful_dataloader"
 _ITEMS_MAX = 1000
 
 
-def defer(state: Any) -> None:
+def defer(state: Any, on_continue: Callable[[], None] | None = None) -> None:
     """Defers the start of each loader in `state` that has no iterator. Call it before the state is
-    read, and after each `load_state_dict`.
+    read, and after each `load_state_dict`. A loader that continues an epoch calls `on_continue`.
     """
     leaves = _leaves(state)
     for loader in _loaders(leaves, set()):
@@ -50,6 +50,7 @@ def defer(state: Any) -> None:
             loader._initial_iter_for_state_dict = True
         if isinstance(loader._iterator, _Deferred):
             loader._iterator.generators.update(filter(is_generator, leaves))
+            loader._iterator.on_continue = on_continue or loader._iterator.on_continue
 
 
 def start_persistent_workers(loader: Any) -> None:
@@ -90,6 +91,7 @@ class _Deferred:
         #: The script's own generators that the restore has set.
         self.generators: set[Any] = set()
         self.is_skipped = False
+        self.on_continue: Callable[[], None] | None = None
         # The loader starts after the restore, when the way in is no longer known.
         remedy = _advice.offer_exclusion("name the loader in {}", None, otherwise="start a new run")
         self._advice = f"If the dataset or the sampler has changed, {remedy}"
@@ -132,6 +134,8 @@ class _Deferred:
 
     def _continue_epoch(self, position: State) -> Any:
         loader = self._loader
+        if self.on_continue is not None:
+            self.on_continue()
         # The position includes the state of the sampler's generator.
         of_seeds = {loader.generator} - {None, getattr(sampler_of(loader), "generator", None)}
         try:
