@@ -32,4 +32,4 @@ dist.destroy_process_group()
 def test_sharded_model_can_be_moved_and_cast_after_its_training(run):
     [(code, _, errors)] = map(ended, start(1, SCRIPT, run))
     assert code == 0, errors
-    assert "resumes from step" not in errors
+    assert errors.count("step 5 is stored for load and export") == 2

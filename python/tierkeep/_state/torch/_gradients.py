@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from tierkeep._base._changes import Changes
+from tierkeep._base.settings._versions import module_if_has
 from tierkeep._state import _tree
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._types import is_copy, is_module
@@ -66,7 +67,7 @@ class Gradients:
 
     def _add_hook(self) -> None:
         """For all optimizers in the process, because a wrapper may only step its inner one."""
-        module = sys.modules.get("torch.optim.optimizer")
+        module = module_if_has("torch.optim.optimizer", "register_optimizer_step_post_hook")
         if module is None or self._is_hooked:
             return
         self._is_hooked, known = True, weakref.ref(self)
