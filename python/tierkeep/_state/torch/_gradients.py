@@ -209,7 +209,7 @@ class Gradients:
     def _unsynced(self) -> set[int]:
         if self._wrappers is None:
             self._wrappers = list(map(weakref.ref, _ddp.wrappers()))
-        wrappers = filter(_ddp.is_unsynced, (ref() for ref in self._wrappers))
+        wrappers = [one for ref in self._wrappers if (one := ref()) and _ddp.is_unsynced(one)]
         return {id(param) for one in wrappers for param in one.parameters()}
 
     def _entries(

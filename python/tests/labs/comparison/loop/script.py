@@ -186,8 +186,9 @@ def interrupts(interruption, rank, step, place):
     if how == "exception":
         raise RuntimeError("the planned interruption")
     if how != "break":  # From another process, because a loader's workers obey their trainer.
-        command = f"kill -{signal.Signals[how]:d} -{os.getpid()}"
-        subprocess.run(["sh", "-c", command], start_new_session=True)
+        # Python blocks signals while it starts the shell, so another thread would get it late.
+        command = f"read line; kill -{signal.Signals[how]:d} -{os.getpid()}"
+        subprocess.run(["sh", "-c", command], input=b"\n", start_new_session=True)
     return how == "break"
 
 
