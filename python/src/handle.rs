@@ -486,8 +486,8 @@ impl Handle {
         py.detach(move || core.stop_requested(step, every, asked))
     }
 
-    /// Whether `every="auto"` saves `step`. `limits` are the bytes a day for the disk and the bucket.
-    fn auto_is_due(&self, py: Python<'_>, step: u64, limits: [u64; 2]) -> PyResult<bool> {
+    /// Whether `every="auto"` saves `step`. `limits` are the user's bytes a day for the disk and the bucket.
+    fn auto_is_due(&self, py: Python<'_>, step: u64, limits: [Option<u64>; 2]) -> PyResult<bool> {
         py.detach(|| self.core.auto_is_due(step, limits)).raise(py)
     }
 

@@ -42,7 +42,7 @@ use crate::{
 /// How many stalls the estimate uses.
 const STALLS_MAX: usize = 5;
 
-/// The shortest time between two log lines about the schedule.
+/// The shortest time between two log lines about the schedule, except for a tier's first measurement.
 const LOG_SECONDS: f64 = 600.0;
 
 /// What the ranks use their plans for.
@@ -129,10 +129,12 @@ impl AutoSchedule {
             (&sums.disk_bytes, &sums.disk_ns, 1),
             (&sums.object_bytes, &sums.object_ns, 1),
         ];
+        let mut has_news = false;
         for (tier, (bytes, ns, copies)) in counters.into_iter().enumerate() {
             let new = (bytes.load(Ordering::Relaxed), ns.load(Ordering::Relaxed));
             let old = self.counted[tier];
             if new.0 > old.0 && new.1 > old.1 {
+                has_news |= old.0 == 0;
                 let per_byte = (new.1 - old.1) as f64 / 1e9 / (new.0 - old.0) as f64;
                 self.estimates.copies[tier] =
                     per_byte * self.estimates.bytes as f64 * f64::from(copies);
@@ -143,7 +145,9 @@ impl AutoSchedule {
         // On a new node, the earlier starts arrive from the bucket a few seconds later.
         let failures = self.estimates.earlier.failures[0];
         if self.logged.is_none_or(|(at, old, known)| {
-            failures > known || (now > at + LOG_SECONDS && differ(&old, &steady, 2.0))
+            let factor = if has_news { 1.25 } else { 2.0 };
+            failures > known
+                || ((has_news || now > at + LOG_SECONDS) && differ(&old, &steady, factor))
         }) {
             self.logged = Some((now, steady, failures));
             context.event_log.info("schedule", None, self.estimates.explain(config, now));
@@ -271,12 +275,12 @@ impl AutoSchedule {
 
 impl Checkpointer {
     /// Whether the automatic schedule saves `step`. All ranks call this after each step, and then save if it
-    /// is true. `bytes_per_day_max` limits this rank's writes to disk and to the bucket. `disk_every` and the
-    /// bucket's `every` must be 1.
+    /// is true. `bytes_per_day_max` has the user's limits for this rank's writes to disk and to the bucket.
+    /// `disk_every` and the bucket's `every` must be 1.
     ///
     /// # Errors
     /// The handle is closed or was taken over.
-    pub fn auto_is_due(&self, step: u64, bytes_per_day_max: [u64; 2]) -> Result<bool> {
+    pub fn auto_is_due(&self, step: u64, bytes_per_day_max: [Option<u64>; 2]) -> Result<bool> {
         self.inner.context().check_pid()?;
         if locked(&self.inner.auto).is_none() {
             self.running_attempt()?;

@@ -22,7 +22,7 @@ use crate::{
     peers::world::World,
 };
 
-const NO_LIMITS: [u64; 2] = [u64::MAX; 2];
+const NO_LIMITS: [Option<u64>; 2] = [Some(u64::MAX); 2];
 
 fn step(ckpt: &Checkpointer, step: u64) -> Option<Save> {
     let is_due = ckpt.auto_is_due(step, NO_LIMITS).unwrap();
@@ -168,7 +168,7 @@ fn short_life(config: impl Fn(&Path, u32) -> Config + Sync, steps: u64) -> u64 {
             barrier.wait();
             sleep(Duration::from_secs(10 - u64::from(rank)));
             ckpt.note_step(number);
-            if ckpt.auto_is_due(number, [bytes * 86_400 / 150; 2]).unwrap() {
+            if ckpt.auto_is_due(number, [Some(bytes * 86_400 / 150); 2]).unwrap() {
                 Model::at(rank, &SMALL, number).save(&ckpt, number).unwrap();
             }
         }

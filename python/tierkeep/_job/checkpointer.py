@@ -280,7 +280,8 @@ class Checkpointer:
         object_compress: If True, floating-point tensors are compressed without loss for the upload,
             provided that this saves space.
         disk_bytes_per_day_max, object_bytes_per_day_max: With `every="auto"`, these limit how much
-            each rank writes per day to the disk and to the bucket. The default for both is 1 TB.
+            each rank writes per day to the disk and to the bucket. By default, that is 1 TB, or
+            more if this limit would cost training.
 
     Args (timeouts):
         timeouts_s: Timeouts that replace the defaults, as a mapping from a name to a number of

@@ -37,9 +37,9 @@ class Policy:
         every = chosen_every(arguments)
         self.every = every if isinstance(every, int) else 1
         self.pause_s: float = 60 * value("every_minutes", arguments)
-        #: With `every="auto"`: the bytes a day for the disk and the bucket. The schedule itself is
+        #: With `every="auto"`: the user's bytes a day for the disk and the bucket. The schedule is
         #: in the core (`checkpointer/auto.rs`).
-        self.auto: tuple[int, ...] | None = None
+        self.auto: tuple[int | None, ...] | None = None
         if every != "auto":
             for name in passed(AUTO, arguments):
                 raise InvalidError(f'{name} limits only every="auto": pass that, or remove {name}')

@@ -3,8 +3,8 @@
 //!
 //! # Invariants
 //!
-//! - A durable tier's interval is never shorter than its limit in bytes a day allows, nor than twice its last
-//!   copy.
+//! - A durable tier's interval is never shorter than the user's limit in bytes a day allows, nor than its
+//!   last copy. The default limits spare disks and bills, and yield where they would cost training.
 //! - A slower tier never has a shorter interval than a faster one.
 
 use crate::{
@@ -25,11 +25,18 @@ const ASSUMED_SHARE: [f64; 3] = [1.0, 0.5, 0.1];
 /// The share of a background copy's time that training loses. benches/suite has about half of this.
 pub(super) const SLOWDOWN: f64 = 0.05;
 
-/// For the disk and the bucket.
+/// The default limits for the disk and the bucket: an interval, and bytes a day.
 const SHORTEST: [f64; 2] = [10.0, 60.0];
+const BYTES_PER_DAY: u64 = 1_000_000_000_000;
+
+/// How far the default limits may stretch the best interval. That loses under 3 % more work.
+const STRETCH_MAX: f64 = 1.25;
+
+/// Until a copy to the disk or the bucket is measured: its latency, and its bytes per second.
+const ASSUMED_COPY: [(f64, f64); 2] = [(0.01, 1e9), (0.1, 2e8)];
 
 /// Saves that take this share of the time are free for all purposes, however rare failures are.
-const FREE_SHARE: f64 = 0.001;
+pub(super) const FREE_SHARE: f64 = 0.001;
 
 /// The most that a young run spends on saves beyond those that the expected failures justify.
 const YOUNG_RUN_SHARE: f64 = 0.01;
@@ -37,7 +44,8 @@ const YOUNG_RUN_SHARE: f64 = 0.01;
 /// No save takes less, even if a coarse clock says so.
 const COST_MIN: f64 = 1e-4;
 
-/// The share of the training time that the daily limits may cost without a warning.
+/// The share of the training time that the user's limits may cost without a warning, and the default limits
+/// while failures are only assumed.
 const LIMIT_COST_MAX: f64 = 0.05;
 
 /// What the intervals depend on. Arrays are by `Depth`, and times in seconds.
@@ -50,8 +58,8 @@ pub(super) struct Estimates {
     pub(super) stalls: Vec<f64>,
     /// The time of the last copy to other nodes, to disk and to the bucket.
     pub(super) copies: [f64; 3],
-    /// For the disk and the bucket.
-    pub(super) bytes_per_day_max: [u64; 2],
+    /// The user's limits for the disk and the bucket.
+    pub(super) bytes_per_day_max: [Option<u64>; 2],
     /// A slow disk gets a further slot.
     pub(super) has_spare_memory: bool,
 }
@@ -80,9 +88,29 @@ impl Estimates {
         }
     }
 
-    /// The shortest interval that the limit of the disk (1) or the bucket (2) allows.
+    /// The shortest interval that the daily limit of the disk (1) or the bucket (2) allows.
     fn limit(&self, tier: usize) -> f64 {
-        24.0 * HOUR * self.bytes as f64 / self.bytes_per_day_max[tier - 1].max(1) as f64
+        let bytes_per_day = self.bytes_per_day_max[tier - 1].unwrap_or(BYTES_PER_DAY);
+        24.0 * HOUR * self.bytes as f64 / bytes_per_day.max(1) as f64
+    }
+
+    /// The interval below which a durable tier never goes.
+    fn shortest(&self, tier: usize) -> f64 {
+        let limit = self.bytes_per_day_max[tier - 1].map_or(0.0, |_| self.limit(tier));
+        limit.max(1.1 * self.copies[tier])
+    }
+
+    /// The interval of a durable `tier`. `serves` is the first tier whose failures need it.
+    fn durable(&self, config: &Config, uptime: f64, tier: usize, serves: usize) -> f64 {
+        let (latency, speed) = ASSUMED_COPY[tier - 1];
+        let measured = Some(self.copies[tier]).filter(|it| *it > 0.0);
+        let copy = measured.unwrap_or(latency + self.bytes as f64 / speed);
+        let rate = self.failure_rate(config, uptime, serves);
+        let failures = self.earlier.failures[serves];
+        let best = young(SLOWDOWN * copy, 1.0 / rate, failures);
+        let affordable = if failures == 0 { 2.0 * LIMIT_COST_MAX / rate } else { 0.0 };
+        let sparing = SHORTEST[tier - 1].max(self.limit(tier)).max(2.0 * self.copies[tier]);
+        sparing.clamp(best, affordable.max(STRETCH_MAX * best)).max(self.shortest(tier))
     }
 
     /// With two slots, the second save after a step would wait for that step's copies.
@@ -93,22 +121,15 @@ impl Estimates {
 
     /// The intervals in the long run.
     pub(super) fn steady(&self, config: &Config, uptime: f64) -> Intervals {
-        let lifetime = self.lifetime(config, uptime);
-        let failures = self.earlier.failures.map(f64::from);
-        let young = |cost: f64, tier: usize| {
-            let share = (failures[tier] + ASSUMED_SHARE[tier]) / (failures[0] + 1.0);
-            (2.0 * cost * lifetime / share).sqrt().min(HOUR)
-        };
         let cost = self.cost();
-        let ram = young(cost, 0).min(cost / FREE_SHARE).max(self.shortest_in_ram(config));
-        let durable = |tier: usize, serves: usize| {
-            let floor = SHORTEST[tier - 1].max(self.limit(tier)).max(2.0 * self.copies[tier]);
-            young(SLOWDOWN * self.copies[tier], serves).max(floor).max(ram)
-        };
+        let best = young(cost, self.lifetime(config, uptime), self.earlier.failures[0]);
+        let ram = best.min(cost / FREE_SHARE).max(self.shortest_in_ram(config));
+        let durable = |tier, serves| self.durable(config, uptime, tier, serves).max(ram);
         // Each interval is a multiple of the one before, so that no tier needs saves of its own.
         let disk = durable(if config.is_bucket_only() { 2 } else { 1 }, 1);
         let has_both = config.bucket.is_some() && !config.is_bucket_only();
-        let bucket = if has_both { disk * (durable(2, 2) / disk).ceil() } else { disk };
+        let writes = (durable(2, 2) / disk).round().max((self.shortest(2) / disk).ceil()).max(1.0);
+        let bucket = if has_both { disk * writes } else { disk };
         let count = (disk / ram).round().min((disk / self.shortest_in_ram(config)).floor());
         [if config.slots == 1 { disk } else { disk / count }, disk, bucket]
     }
@@ -127,13 +148,13 @@ impl Estimates {
         intervals
     }
 
-    /// The failures per second that need the disk or the bucket (1), or the bucket (2). Unlike in `steady`,
-    /// other failures do not count: a script that crashes says nothing about the loss of machines.
+    /// The failures per second that need the disk or the bucket (1), or the bucket (2). Other failures do
+    /// not count: a script that crashes says nothing about the loss of machines.
     fn failure_rate(&self, config: &Config, uptime: f64, tier: usize) -> f64 {
         let seconds = self.earlier.seconds + uptime;
         match self.earlier.failures[tier] {
             0 => 1.0 / (assumed_lifetime(config) / ASSUMED_SHARE[tier] + seconds),
-            count => f64::from(count) / seconds.max(1.0),
+            count => f64::from(count) / (ASSUMED_FOR + seconds),
         }
     }
 
@@ -145,16 +166,16 @@ impl Estimates {
         1.0 + (-per_interval).exp_m1() / per_interval
     }
 
-    /// The warning, if the daily limits cost much training.
+    /// The warning, if the user's daily limits cost much training.
     pub(super) fn limit_warning(&self, config: &Config, uptime: f64) -> Option<String> {
         let limited = self.steady(config, uptime);
-        let free = Self { bytes_per_day_max: [u64::MAX; 2], ..self.clone() }.steady(config, uptime);
+        let free = Self { bytes_per_day_max: [None; 2], ..self.clone() }.steady(config, uptime);
         let cost =
             self.lost_share(config, uptime, &limited) - self.lost_share(config, uptime, &free);
         let mut writes = Vec::new();
         let mut settings = Vec::new();
         for (tier, name, setting) in durable_tiers(config) {
-            if cost > LIMIT_COST_MAX && self.limit(tier) > free[tier] {
+            if cost > LIMIT_COST_MAX && self.shortest(tier) > free[tier] {
                 writes.push(format!("to {name} only every {}", time(limited[tier])));
                 settings.push(format!("{setting} (TIERKEEP_{})", setting.to_uppercase()));
             }
@@ -186,7 +207,7 @@ impl Estimates {
         }
         for (tier, name, setting) in durable_tiers(config) {
             text += &format!(", to {name} every {}", time(intervals[tier]));
-            if self.limit(tier) > 0.9 * intervals[tier] {
+            if (0.9..1.01).contains(&(self.limit(tier) / intervals[tier])) {
                 text += &format!(" (limited by {setting})");
             }
         }
@@ -201,6 +222,13 @@ impl Estimates {
             time(lifetime)
         )
     }
+}
+
+/// The best interval for saves of this `cost`, if a failure comes once in a `lifetime`. That is only an
+/// assumption until there are `failures`, so it risks no more than an hour.
+fn young(cost: f64, lifetime: f64, failures: u32) -> f64 {
+    let best = (2.0 * cost * lifetime).sqrt();
+    if failures == 0 { best.min(HOUR) } else { best }
 }
 
 fn assumed_lifetime(config: &Config) -> f64 {

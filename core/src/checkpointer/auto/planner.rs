@@ -123,7 +123,9 @@ impl Planner {
             Depth::Disk if config.bucket.is_none() || config.is_bucket_only() => Depth::Bucket,
             depth => depth,
         });
-        let pause = if save.is_some() { interval } else { waits[0] }.min(PLAN_SECONDS);
+        // Without intervals, the next step plans again: the leader's may be there by then.
+        let is_open = save.is_some() || self.intervals.is_none();
+        let pause = if is_open { interval } else { waits[0] }.min(PLAN_SECONDS);
         Plan { save, ..self.plan_after(config, step, now, pause) }
     }
 

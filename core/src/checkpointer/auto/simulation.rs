@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use super::{
-    intervals::{Estimates, SLOWDOWN},
+    intervals::{Estimates, FREE_SHARE, SLOWDOWN},
     planner::Planner,
 };
 use crate::{
@@ -16,15 +16,17 @@ use crate::{
 
 const DAY: f64 = 86_400.0;
 const GB: u64 = 1_000_000_000;
-const RESTART: f64 = 30.0;
 
-/// Seconds for a step, a stall and a write to disk, and the size of a shard.
+/// Seconds for a step, a stall, a write to the first durable tier and an upload from there, the size of a
+/// shard, and the user's daily limit.
 #[derive(Clone, Copy, Debug)]
 struct Job {
     step: f64,
     stall: f64,
     write: f64,
+    upload: f64,
     bytes: u64,
+    limit: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -37,9 +39,29 @@ struct Outcome {
     warning: Option<String>,
 }
 
-/// The default limit allows one write an hour.
-const LARGE: Job = Job { step: 10.0, stall: 2.0, write: 100.0, bytes: 42 * GB };
-const SMALL: Job = Job { step: 1.0, stall: 0.16, write: 2.2, bytes: GB };
+/// Its limit allows one write an hour.
+const LARGE: Job = Job {
+    step: 10.0,
+    stall: 2.0,
+    write: 100.0,
+    upload: 0.0,
+    bytes: 42 * GB,
+    limit: Some(1000 * GB),
+};
+const SMALL: Job = Job { step: 1.0, stall: 0.16, write: 2.2, upload: 0.0, bytes: GB, limit: None };
+
+/// How long a start lasts, and the nearest tier that survives its end.
+type Life = (f64, Depth);
+
+/// Lives with an exponential distribution, whose ends take turns.
+fn lives(count: usize, mean: f64, ends: &[Depth]) -> Vec<Life> {
+    let mut seed = 1_u64;
+    let mut random = || {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        ((seed >> 11) + 1) as f64 / (1_u64 << 53) as f64
+    };
+    ends.iter().cycle().take(count).map(|end| (-mean * random().ln(), *end)).collect()
+}
 
 fn config() -> Config {
     Config { world: 64, ..Config::new(Path::new("/run")).unwrap() }
@@ -47,7 +69,12 @@ fn config() -> Config {
 
 impl Job {
     fn estimates(&self) -> Estimates {
-        Estimates { bytes: self.bytes, bytes_per_day_max: [1000 * GB; 2], ..Estimates::default() }
+        Estimates { bytes: self.bytes, bytes_per_day_max: [self.limit; 2], ..Estimates::default() }
+    }
+
+    /// The time from a save until `tier` has it.
+    fn delay(&self, tier: Depth) -> f64 {
+        [0.0, self.write, self.write + self.upload][tier as usize]
     }
 
     /// One start. Returns the time, the step and the depth of each save, and the number of plans.
@@ -84,96 +111,156 @@ impl Job {
             saves.push((now, step, depth));
             known.stalls = vec![self.stall];
             if depth > Depth::Ram {
-                known.copies[1] = self.write;
-                now += SLOWDOWN * self.write;
+                known.copies[1 + usize::from(config.is_bucket_only())] = self.write;
             }
+            if depth == Depth::Bucket && self.upload > 0.0 {
+                known.copies[2] = self.upload;
+            }
+            now += SLOWDOWN * self.delay(depth);
         }
         (saves, planner.number)
     }
 
-    /// Each of the `lives` may end with the loss of all tiers but the last.
-    fn automatic(&self, config: &Config, lives: &[(f64, bool)]) -> Outcome {
+    fn automatic(&self, config: &Config, lives: &[Life]) -> Outcome {
         let mut timeline = Timeline::new(Id([1; 16]));
         let mut parent = (0, 0);
         let mut tier = "ram";
         let mut outcome = Outcome::default();
-        for (attempt, (seconds, loses_ram)) in (1..).zip(lives.iter().copied()) {
+        for (attempt, (seconds, needs)) in (1..).zip(lives.iter().copied()) {
+            let tiers = [tier.into()].into();
+            timeline.starts.push(Start {
+                attempt,
+                tiers,
+                parent: Some(parent),
+                ..Start::default()
+            });
             let known = Estimates { earlier: timeline.experience(attempt), ..self.estimates() };
             outcome.warning = known.limit_warning(config, 0.0);
             let (saves, _) =
                 self.run_after(timeline.lost_work(parent, attempt), config, known, seconds);
-            let survives = |it: &&(f64, u64, Depth)| {
-                if loses_ram {
-                    it.2 == Depth::Bucket && it.0 + self.write <= seconds
-                } else {
-                    it.0 <= seconds
-                }
-            };
+            let survives =
+                |it: &&(f64, u64, Depth)| it.2 >= needs && it.0 + self.delay(needs) <= seconds;
             outcome.writes +=
                 saves.iter().filter(survives).filter(|it| it.2 == Depth::Bucket).count();
             let stalls = saves.len() as f64 * self.stall;
-            timeline.starts.push(Start {
-                attempt,
-                tiers: [tier.into()].into(),
-                parent: Some(parent),
-                step: parent.1 + ((seconds - stalls) / self.step) as u64,
-                saves: saves.len() as u64,
-                stall_us: (1e6 * stalls) as u64,
-                training_us: (1e6 * (seconds - stalls)) as u64,
-                ..Start::default()
-            });
+            let start = timeline.starts.last_mut().unwrap();
+            start.step = parent.1 + ((seconds - stalls) / self.step) as u64;
+            start.saves = saves.len() as u64;
+            start.stall_us = (1e6 * stalls) as u64;
+            start.training_us = (1e6 * (seconds - stalls)) as u64;
             if let Some(newest) = saves.iter().rfind(survives) {
                 parent = (attempt, parent.1 + newest.1);
             }
-            let last_tier = if config.bucket.is_some() { "object" } else { "disk" };
-            tier = if loses_ram { last_tier } else { "ram" };
+            tier = ["ram", "disk", "object"][needs as usize];
         }
         Outcome { steps: parent.1 as f64, ..outcome }
     }
 
-    /// The same with a save after `every` steps, of which each `nth` goes to disk. 0 above the disk's limit.
-    fn fixed(&self, lives: &[(f64, bool)], every: f64, nth: f64) -> f64 {
-        let period = every * self.step + self.stall + SLOWDOWN * self.write / nth;
-        if DAY / (nth * period) * self.bytes as f64 > 1e12 {
+    /// The same with fixed numbers of steps for RAM, the first durable tier and the upload. 0 if a tier
+    /// cannot keep up.
+    fn fixed(&self, lives: &[Life], every: [f64; 3]) -> f64 {
+        let costs = [self.stall, SLOWDOWN * self.write, SLOWDOWN * self.upload];
+        let step =
+            self.step + costs.iter().zip(every).map(|(cost, steps)| cost / steps).sum::<f64>();
+        if every[1] * step < self.write || every[2] * step < self.upload {
             return 0.0;
         }
-        let saves = |(seconds, loses_ram): &(f64, bool)| {
-            if *loses_ram {
-                ((seconds - self.write).max(0.0) / (nth * period)).floor() * nth
-            } else {
-                (seconds / period).floor()
-            }
+        let kept = |&(seconds, needs): &Life| {
+            let steps = every[needs as usize];
+            ((seconds - self.delay(needs)).max(0.0) / (steps * step)).floor() * steps
         };
-        every * lives.iter().map(saves).sum::<f64>()
+        lives.iter().map(kept).sum()
+    }
+
+    /// The shares of the time that the default schedule loses, and the best fixed one in hindsight.
+    fn losses(&self, config: &Config, lives: &[Life]) -> (f64, f64) {
+        let ladder = |count: i32| (0..count).map(|power| 1.25_f64.powi(power).round());
+        let mut best = 0.0_f64;
+        for ram in ladder(30) {
+            for disk in ladder(30).map(|nth| nth * ram) {
+                for nth in ladder(if self.upload > 0.0 { 20 } else { 1 }) {
+                    best = best.max(self.fixed(lives, [ram, disk, nth * disk]));
+                }
+            }
+        }
+        let total: f64 = lives.iter().map(|it| it.0).sum();
+        let lost = |steps: f64| 1.0 - steps * self.step / total;
+        (lost(self.automatic(config, lives).steps), lost(best))
     }
 }
 
-#[test]
-fn automatic_schedule_is_within_one_point_of_the_best_fixed_intervals() {
-    let mut seed = 1_u64;
-    let mut random = || {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        ((seed >> 11) + 1) as f64 / (1_u64 << 53) as f64
-    };
-    for job in [SMALL, Job { step: 10.0, stall: 5.0, write: 20.0, bytes: 10 * GB }] {
-        for minutes in [10.0, 30.0, 120.0, 480.0] {
-            let count = (5.0 * DAY / 60.0 / minutes) as usize;
-            let lives: Vec<_> =
-                (0..count).map(|_| (-60.0 * minutes * random().ln(), random() < 0.25)).collect();
-            let points = 100.0 * job.step / lives.iter().map(|it| it.0 + RESTART).sum::<f64>();
-            let ladder = || (0..30).map(|power| 1.25_f64.powi(power).round());
-            let fixed = ladder().flat_map(|every| ladder().map(move |nth| (every, nth)));
-            let best = points
-                * fixed.map(|(every, nth)| job.fixed(&lives, every, nth)).fold(0.0, f64::max);
-            let auto = points * job.automatic(&config(), &lives).steps;
-            println!(
-                "stall {} s, a failure every {minutes} min: auto {auto:.2}%, best {best:.2}%",
-                job.stall
-            );
-            // It may be ahead, because fixed intervals begin anew with each start.
-            assert!((-1.0..2.0).contains(&(auto - best)));
+/// Checks each set-up with slow and fast storage, for these gigabytes a rank and mean minutes of a life.
+fn check_grid(sizes: &[f64], minutes: &[f64]) {
+    let bucket = Bucket::new("file:///bucket/run", 1).ok();
+    let both = Config { bucket, ..config() };
+    let only_bucket = Config { destination: "file:///bucket/run".into(), ..both.clone() };
+    let ram = Depth::Ram;
+    let disk = Depth::Disk;
+    let object = Depth::Bucket;
+    let set_ups: [(&str, &Config, &[Depth]); 6] = [
+        ("folder, crashes", &config(), &[ram, ram, ram, disk]),
+        ("folder, spot", &config(), &[disk]),
+        ("bucket, crashes", &only_bucket, &[ram, ram, ram, object]),
+        ("bucket, spot", &only_bucket, &[object]),
+        ("both, crashes", &both, &[ram, disk, ram, object]),
+        ("both, spot", &both, &[object]),
+    ];
+    let mut misses = Vec::new();
+    for (name, config, ends) in set_ups {
+        for (size, minutes) in sizes.iter().flat_map(|it| minutes.iter().map(move |m| (it, m))) {
+            // In GB/s: the copy to RAM, a write to disk, and an upload.
+            for (speed, [copy, write, upload]) in
+                [("slow", [2.0, 0.2, 0.05]), ("fast", [10.0, 2.0, 1.0])]
+            {
+                let write = 0.02 + size / write;
+                let upload = 0.5 + size / upload;
+                let job = Job {
+                    step: (minutes / 100.0).max(1.0),
+                    stall: 0.005 + size / copy,
+                    write: if config.is_bucket_only() { upload } else { write },
+                    upload: if std::ptr::eq(config, &raw const both) { upload } else { 0.0 },
+                    bytes: (1e9 * size) as u64,
+                    limit: None,
+                };
+                let (auto, best) = job.losses(config, &lives(100, 60.0 * minutes, ends));
+                let line = format!(
+                    "{name}, {speed}, {size} GB, lives of {minutes} min: {:.3}% / {:.3}% = {:.2}",
+                    100.0 * auto,
+                    100.0 * best,
+                    auto / best
+                );
+                println!("{line}");
+                // The schedule spends a thousandth of the time on purpose.
+                misses.extend((auto > 1.25 * best + FREE_SHARE).then_some(line));
+            }
         }
     }
+    assert!(misses.is_empty(), "{misses:#?}");
+}
+
+#[test]
+fn default_schedule_loses_nearly_as_little_as_the_best_fixed_one() {
+    check_grid(&[0.1, 14.0], &[8.0]);
+}
+
+#[test]
+#[ignore = "takes minutes: `make test-long` runs it"]
+fn default_schedule_loses_nearly_as_little_in_the_full_grid() {
+    check_grid(&[0.1, 1.0, 14.0, 80.0], &[5.0, 60.0, 1440.0, 10_080.0]);
+}
+
+#[test]
+fn rank_without_intervals_plans_again_at_the_next_step() {
+    let mut planner = Planner::new(Some(0));
+    planner.follow(&planner.propose(&config(), 1, 0.2), 0.2);
+    assert_eq!(planner.propose(&config(), 2, 0.4).next, 3);
+}
+
+#[test]
+fn crash_loop_does_not_lift_the_default_limit() {
+    let job = Job { limit: None, ..LARGE };
+    let outcome = job.automatic(&config(), &[(600.0, Depth::Ram); 144]);
+    assert!(outcome.writes <= 24, "{outcome:?}");
 }
 
 #[test]
@@ -206,7 +293,8 @@ fn slow_steps_make_a_plan_late_but_one_pause_does_not() {
 #[test]
 fn automatic_schedule_respects_the_limits_of_disk_and_bucket() {
     let config = Config { bucket: Some(Bucket::new("file:///bucket/run", 1).unwrap()), ..config() };
-    let known = Estimates { bytes_per_day_max: [100 * GB, 10 * GB], ..SMALL.estimates() };
+    let known =
+        Estimates { bytes_per_day_max: [Some(100 * GB), Some(10 * GB)], ..SMALL.estimates() };
     let (saves, _) = SMALL.run(&config, known, DAY);
     let count = |depth| saves.iter().filter(|it| it.2 >= depth).count();
     assert!((90..=100).contains(&count(Depth::Disk)) && (8..=10).contains(&count(Depth::Bucket)));
@@ -235,7 +323,7 @@ fn machines_that_live_for_less_than_an_interval_make_progress_within_the_limit()
         // The first is too short for a write that begins halfway. Some others divide the interval.
         for seconds in [190.0, 600.0, 1210.0, 1815.0, 2400.0, 3600.0, 3700.0] {
             let outcome =
-                LARGE.automatic(&config, &vec![(seconds, true); (DAY / seconds) as usize]);
+                LARGE.automatic(&config, &vec![(seconds, Depth::Bucket); (DAY / seconds) as usize]);
             let kept_by_write = outcome.steps * LARGE.step / outcome.writes as f64;
             assert!((11..=24).contains(&outcome.writes), "{seconds} s: {outcome:?}");
             assert!(kept_by_write > seconds / 4.0, "{seconds} s: {outcome:?}");
@@ -245,11 +333,11 @@ fn machines_that_live_for_less_than_an_interval_make_progress_within_the_limit()
 
 #[test]
 fn warning_gives_the_share_of_training_that_the_daily_limit_has_cost() {
-    let unlimited = Job { bytes: 1, ..LARGE };
+    let unlimited = Job { limit: None, ..LARGE };
     for hours in [1.0, 4.0] {
         // The quantiles of an exponential distribution, shuffled.
         let life = |index: u32| -3600.0 * hours * ((f64::from(index * 7 % 30) + 0.5) / 30.0).ln();
-        let lives: Vec<_> = (0..60).map(|index| (life(index), true)).collect();
+        let lives: Vec<_> = (0..60).map(|index| (life(index), Depth::Disk)).collect();
         let [limited, free] = [LARGE, unlimited].map(|job| job.automatic(&config(), &lives));
         let total: f64 = lives.iter().map(|it| it.0).sum();
         let lost = 100.0 * (free.steps - limited.steps) * LARGE.step / total;
@@ -260,7 +348,7 @@ fn warning_gives_the_share_of_training_that_the_daily_limit_has_cost() {
         assert!(text.contains("raise disk_bytes_per_day_max") && !text.contains("object"));
         assert_eq!(free.warning, None);
     }
-    assert_eq!(LARGE.automatic(&config(), &[(60.0, false); 5]).warning, None);
+    assert_eq!(LARGE.automatic(&config(), &[(60.0, Depth::Ram); 5]).warning, None);
 }
 
 #[test]

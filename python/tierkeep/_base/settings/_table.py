@@ -83,8 +83,8 @@ TOPICS = {
         Setting("object_keep_hours", unsigned, VARIABLE | FLAG | CORE | BUCKET),
         Setting("object_bytes_per_second_max", size, VARIABLE | CORE | BUCKET),
         Setting("object_compress", boolean, VARIABLE | CORE | BUCKET),
-        Setting("disk_bytes_per_day_max", _checks.quota, VARIABLE | SCHEDULE | AUTO, "1TB"),
-        Setting("object_bytes_per_day_max", _checks.quota, VARIABLE | SCHEDULE | AUTO, "1TB"),
+        Setting("disk_bytes_per_day_max", _checks.quota, VARIABLE | SCHEDULE | AUTO),
+        Setting("object_bytes_per_day_max", _checks.quota, VARIABLE | SCHEDULE | AUTO),
     ),
     "Timeouts": (Setting("timeouts_s", _checks.timeouts),),
 }
