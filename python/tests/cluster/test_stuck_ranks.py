@@ -102,3 +102,20 @@ def test_slow_rank_saves_its_last_step_although_another_has_finished(lab, agent)
     job.save(1, "disk")
     job.close()
     finished.communicate()
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize(("agent", "how"), [("off", "kill"), ("", "kill"), ("", "lost node")])
+def test_close_does_not_wait_for_the_last_save_of_a_lost_rank(lab, agent, how):
+    job = training(lab, TIERKEEP_AGENT=agent, **RESTARTS)
+    if how == "lost node":
+        job.save(2, "peer")
+        lab.nodes[1].cut()
+        lab.nodes[1].kill_all()
+    else:
+        job.ranks[2].kill()
+    for rank in job.ranks[:2]:
+        send(rank, "ckpt.save(3, state) and ckpt.close()")
+    for rank in job.ranks[:2]:
+        assert "step 3 cannot be completed, because the job has lost" in rank.stdout.readline()
+    job.kill()

@@ -16,7 +16,14 @@ from tierkeep._run._saves import failure, most_durable, not_there, with_way_out
 from tierkeep._run._schedule import Schedule
 from tierkeep._run._session import IDLE_SECONDS, Session
 from tierkeep._run.checks.base import Check, End
-from tierkeep.errors import DeadlineError, FencedError, InvalidError, TierkeepError
+from tierkeep._tierkeep import Save
+from tierkeep.errors import (
+    DeadlineError,
+    FencedError,
+    InvalidError,
+    TierkeepError,
+    UnavailableError,
+)
 
 logger = logging.getLogger("tierkeep")
 
@@ -25,6 +32,35 @@ _ABORT_SECONDS = 5.0
 # The same with the job's own agents: without progress, and in all. They need about 15 s to notice a
 # lost node and to begin writing its shards.
 _STORE_IDLE_SECONDS, _STORE_SECONDS = 20.0, 120.0
+
+
+class _WaitForRanks:
+    """Shortens the wait of a close if its last save lacks a rank that the job has lost."""
+
+    def __init__(self, session: Session, last: Save | None, left: Callable[[], float]) -> None:
+        self._session, self._last, self._left = session, last, left
+        self._idle: Callable[[], float] | None = None
+        self._loss: str | None = None
+
+    @property
+    def why_in_vain(self) -> str | None:
+        if self._loss is None or self._last is None or self._last.progress().ram:
+            return None
+        return (
+            f"step {self._last.step} cannot be completed, because the job has lost {self._loss}. "
+            "Start the job again: it resumes from its newest complete step"
+        )
+
+    def left(self) -> float:
+        """The seconds that are left. After a loss, the copies of earlier steps may still end."""
+        session = self._session
+        is_open = self._last is not None and not self._last.progress().ram and not session.closed
+        if is_open and self._loss is None and session.world_size > 1:
+            self._loss = session.find_loss()
+            must_store = session.nodes.has_own_agents and not session.may_leave_copies
+            seconds = _STORE_IDLE_SECONDS if must_store else _ABORT_SECONDS
+            self._idle = session.countdown(None, seconds)
+        return min(self._left(), self._idle()) if self._idle and self.why_in_vain else self._left()
 
 
 class Closer:
@@ -85,7 +121,10 @@ class Closer:
     ) -> None:
         """Closes the session, and raises unless the newest save is where it should be."""
         self._send_to_all_tiers()
-        done = self._session.close(left, _ABORT_SECONDS, failed=failed)
+        wait = _WaitForRanks(self._session, self.saves.newest, left)
+        done = self._session.close(wait.left, _ABORT_SECONDS, failed=failed)
+        if not done and wait.why_in_vain is not None:
+            raise UnavailableError(wait.why_in_vain)
         if not failed:
             self.check_end(is_dropped=False)
         if not done:

@@ -188,7 +188,7 @@ class LeftStep:
         with contextlib.suppress(RuntimeError):  # The store has ended.
             for _ in range(int(IDLE_SECONDS / _LOSS_SECONDS)):
                 is_over = until(group.have_all_checked_in, _LOSS_SECONDS, backoff=0.01)
-                if is_over or _stop.is_requested() or session.handle.find_loss([]) is not None:
+                if is_over or _stop.is_requested() or session.find_loss() is not None:
                     break
             return group.have_all_checked_in(f"reached-{step}")
         return False
@@ -207,6 +207,6 @@ class LeftStep:
             if _stop.is_requested() or not group.have_all_checked_in():
                 return True
             checked_at = time.monotonic()
-            return self._session.handle.find_loss([]) is not None
+            return self._session.find_loss() is not None
 
         return bool(group.try_decide("saves", True, all, IDLE_SECONDS, is_in_vain))

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import logging
 import os
+import random
 import shutil
 import socket
 import threading
@@ -69,6 +70,13 @@ FENCE_SECONDS = 600.0
 
 #: `close` logs its wait for the bucket after so long without progress.
 _QUIET_SECONDS = 15.0
+#: How often `close` asks whether it should go on waiting.
+_LOOK_SECONDS = 1.0
+
+#: How many locks one look for a loss checks. Each rank that exits is evidence for the others.
+SUSPECTS = 8
+#: The module's own functions draw from the script's generator.
+_random = random.SystemRandom()
 
 #: How long `close` waits without progress, unless it was given a timeout.
 IDLE_SECONDS = 1800.0
@@ -361,6 +369,12 @@ class Session:
         except TierkeepError as error:
             logger.warning("step %d may stay in memory: %s", step, error)
 
+    def find_loss(self) -> str | None:
+        """The rank or the node that the job is known to have lost, in words."""
+        visible = self.nodes.ranks_with_visible_locks()
+        suspects = _random.sample(visible, min(len(visible), SUSPECTS))
+        return self.handle.find_loss([rank for rank in suspects if rank != self.rank])
+
     def reader(self) -> Reader:
         """The tiers of the run, for reading. Takes no lock and creates nothing, unless only the
         node's agent may read the tiers: then this opens the handle.
@@ -436,7 +450,7 @@ class Session:
         try:
             is_logged = failed or "object" not in self.settings
             while left is not None:
-                seconds = left() if is_logged else min(left(), _QUIET_SECONDS)
+                seconds = min(left(), _LOOK_SECONDS)
                 if (done := self.opened.close(seconds, False, failed)) or not left():
                     break
                 if not is_logged and self.opened.idle_s() >= _QUIET_SECONDS:

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import random
 import signal
 import threading
 import time
@@ -26,11 +25,9 @@ import weakref
 from pathlib import Path
 
 from tierkeep._cluster.ranks.store import until
-from tierkeep._run._session import Session
+from tierkeep._run._session import SUSPECTS, Session
 from tierkeep._tierkeep import end_by_signal, report_sigterm
 
-#: How many locks one look checks. Each rank that exits is evidence for the others, so a few do.
-_SUSPECTS = 8
 #: The ranks of a job together check about so many locks a second, at most.
 _LOCKS_PER_SECOND = 10_000
 _PAUSE_MIN = 0.02
@@ -38,8 +35,6 @@ _PAUSE_MIN = 0.02
 _SAVE_SECONDS = 5.0
 _STORE_SECONDS = 120.0
 
-#: The module's own functions draw from the script's generator.
-_random = random.SystemRandom()
 _sessions: weakref.WeakSet[Session] = weakref.WeakSet()
 #: The process whose thread reads the pipe, and the end to write to.
 _pipe: tuple[int, int] | None = None
@@ -71,16 +66,11 @@ def _look() -> float | None:
             _end(session, loss)
     if not sessions:
         return None
-    return max(_PAUSE_MIN, sessions[0].world_size * _SUSPECTS / _LOCKS_PER_SECOND)
+    return max(_PAUSE_MIN, sessions[0].world_size * SUSPECTS / _LOCKS_PER_SECOND)
 
 
 def _find_loss(session: Session) -> str | None:
-    handle = session.opened
-    if handle is None or session.is_closing:
-        return None
-    visible = session.nodes.ranks_with_visible_locks()
-    suspects = _random.sample(visible, min(len(visible), _SUSPECTS))
-    return handle.find_loss([rank for rank in suspects if rank != session.rank])
+    return None if session.opened is None or session.is_closing else session.find_loss()
 
 
 def _end(session: Session, loss: str) -> None:
