@@ -45,8 +45,8 @@ impl Waits {
         }
         self.has_warned = true;
         Some(format!(
-            "training has lost {percent:.0} % of its time ({} s) waiting for {}. Save less often, use \
-             every=\"auto\", or make room for one more copy in RAM: {no_room}",
+            "training has lost {percent:.0} % of its time ({} s) waiting for {}. Save or keep fewer steps, \
+             or make room for one more copy in RAM: {no_room}",
             waited.as_secs(),
             tier.in_words(),
         ))

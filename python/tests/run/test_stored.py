@@ -220,9 +220,7 @@ def test_kept_steps_reach_a_disk_that_was_full_or_close_names_them(small_run, ow
 @pytest.mark.system
 @pytest.mark.parametrize("slots", [None, 2])
 def test_saves_continue_if_more_kept_steps_wait_for_room_than_have_slots(small_run, owner, slots):
-    ckpt = tierkeep.Checkpointer(
-        small_run, keep_every=2, slots=slots, timeouts_s={"slot_wait_s": 4}
-    )
+    ckpt = tierkeep.Checkpointer(small_run, keep_every=2, slots=slots)
     ckpt.restore(state(0))
     fill(small_run, filler := small_run.parent / "filler")
     for step in range(1, 10):

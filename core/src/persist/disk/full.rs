@@ -5,7 +5,8 @@
 //!
 //! - A newer step fails only after another try of the kept step, so the disk is used as soon as it has room.
 //! - It fails on all ranks, and goes to the bucket like any step that the disk has refused.
-//! - Saves wait for the slots of kept steps for half of `slot_wait` at most, until the disk seals a step.
+//! - Saves wait for the slots of kept steps only until the disk has refused twice, or for half of `slot_wait`
+//!   if no second try ends. That counts anew when the disk seals a step.
 
 use super::DiskLane;
 use crate::{
@@ -19,6 +20,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct FullDisk {
     since: Option<std::time::Duration>,
+    refusals: u32,
     /// Why the last try has failed.
     cause: Option<String>,
     /// The kept step was tried for the sake of the steps that wait now.
@@ -35,6 +37,7 @@ impl DiskLane {
         let full = &mut locked(&self.state).full;
         full.cause = is_full.then(|| why.text.clone());
         if is_full {
+            full.refusals += 1;
             full.since.get_or_insert(self.context.clock.monotonic());
         }
         self.context.apply(Event::DiskFull(is_full));
@@ -43,8 +46,9 @@ impl DiskLane {
     /// Whether a save still has to wait for the slot of a kept step that the full disk has refused.
     pub(in crate::persist) fn may_wait_for_room(&self) -> bool {
         let now = self.context.clock.monotonic();
-        let since = *locked(&self.state).full.since.get_or_insert(now);
-        now.saturating_sub(since) < self.context.config.slot_wait / 2
+        let full = &mut locked(&self.state).full;
+        let since = *full.since.get_or_insert(now);
+        full.refusals < 2 && now.saturating_sub(since) < self.context.config.slot_wait / 2
     }
 
     /// For the leader, in place of choosing a newer step. False if no kept step waits for room.

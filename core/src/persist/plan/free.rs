@@ -111,7 +111,7 @@ pub(in crate::persist) enum Question {
     IsChosenForPeers,
     /// A kept step has not yet held up saves for too long.
     MayWait,
-    /// The disk has not yet been full for too long.
+    /// The full disk may still take the step at its next try.
     MayWaitForRoom,
     /// This rank reads the newest marks, which may keep the step after all.
     ReadsMarks,
