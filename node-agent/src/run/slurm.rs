@@ -144,7 +144,8 @@ impl SlurmJob {
             let step = id.rsplit('.').next().and_then(|step| step.parse::<u32>().ok());
             step.is_some_and(|step| step != self.step) && limit.trim() != STOPPED
         };
-        let steps = self.squeue(&["--steps", "--format=%i %l"])?;
+        // Without `--all`, Slurm leaves out the steps in hidden partitions.
+        let steps = self.squeue(&["--steps", "--all", "--format=%i %l"])?;
         let steps = steps.lines().filter_map(|line| line.trim().split_once(' '));
         Ok(steps.filter(is_busy).map(|(id, _)| id.into()).collect())
     }
@@ -191,7 +192,8 @@ impl SlurmJob {
 impl Running {
     fn parse(line: &str, now: Duration) -> Option<Self> {
         let words = Vec::from_iter(line.split_whitespace());
-        let ["RUNNING", is_batch, "1", end, preempted_at @ ..] = &words[..] else {
+        // A job is `SIGNALING` from Slurm's warning until a node has answered.
+        let ["RUNNING" | "SIGNALING", is_batch, "1", end, preempted_at @ ..] = &words[..] else {
             return None;
         };
         let is_preempted = preempted_at.concat().contains(|c: char| c.is_ascii_digit());
@@ -228,6 +230,7 @@ mod tests {
                 .map(|it| (it.is_preempted, it.time_left.map(|it| it.as_secs())))
         };
         assert_eq!(parse("RUNNING 1 1 1245 N/A\n"), Some((false, Some(245))));
+        assert_eq!(parse("SIGNALING 1 1 1245 N/A"), Some((false, Some(245))));
         assert_eq!(parse("RUNNING 2 1 990 900"), Some((true, Some(0))));
         assert_eq!(parse("RUNNING 1 1 NONE None"), Some((false, None)));
         for line in ["", "COMPLETING 1 1 1245 N/A", "RUNNING 0 1 1245 N/A", "RUNNING 1 0 1245 N/A"]
