@@ -31,9 +31,9 @@ STOPS = (
 
 
 class Node:
-    def __init__(self, run: Path, log: Path, words: list[str]) -> None:
+    def __init__(self, run: Path, log: Path, words: list[str], flags: list[str]) -> None:
         self.log = log
-        command = [COMMAND, "run", run, "--restarts=2", "--", sys.executable, "-c", SCRIPT, *words]
+        command = [COMMAND, "run", run, *flags, "--", sys.executable, "-c", SCRIPT, *words]
         with log.open("w") as out:
             self.process = subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=out, stderr=out, text=True
@@ -55,12 +55,14 @@ class Job:
 
     def __init__(self, run: Path) -> None:
         self.run = run
-        self.words = ["--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{ports.reserve() - 100}"]
+        self.port = ports.reserve()
+        self.words = ["--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{self.port - 100}"]
+        self.flags = ["--restarts=2"]
         self.nodes: list[Node] = []
 
     def add_node(self, *words: str) -> Node:
         log = self.run.with_name(f"{len(self.nodes)}.log")
-        self.nodes.append(node := Node(self.run, log, [*words, *self.words]))
+        self.nodes.append(node := Node(self.run, log, [*words, *self.words], self.flags))
         node.wait_for_start(1)
         return node
 
@@ -109,6 +111,22 @@ def test_replacement_of_a_lost_node_restarts_with_the_others(job: Job) -> None:
     lost.process.kill()
     job.add_node().do("os._exit(3)")
     first.wait_for_start(3)
+
+
+def test_nodes_that_could_not_meet_at_first_restart_together(job: Job) -> None:
+    def has_socket(state: str) -> bool:
+        rows = map(str.split, Path("/proc/net/tcp").read_text().splitlines())
+        return any(row[1].endswith(f":{job.port:04X}") and row[3] == state for row in rows)
+
+    listens, is_connected = "0A", "01"
+    job.flags.append("--join-timeout=3s")
+    first = job.add_node("--node-rank=0")
+    until(lambda: not has_socket(listens), "the first meeting has failed")
+    job.flags.pop()
+    second = job.add_node("--node-rank=1")
+    until(lambda: has_socket(is_connected), "the nodes meet")
+    second.do("os._exit(3)")
+    first.wait_for_start(2)
 
 
 def test_node_that_cannot_meet_the_others_restarts_by_itself(job: Job) -> None:
