@@ -75,6 +75,12 @@ pub(crate) struct Run {
     /// step, or while the job waits for tierkeep
     #[arg(long, value_name = "TIME", conflicts_with = "folder", value_parser = hang_time)]
     pub(crate) hang_after: Option<Duration>,
+    /// Stop the command with one SIGTERM when this spot machine gets its notice [default: none].
+    ///
+    /// Pass aws, gcp or azure to ask that cloud's metadata service every second, or the absolute path of a
+    /// file whose appearance is the notice
+    #[arg(long, value_name = "CLOUD|FILE,...", value_delimiter = ',')]
+    pub(crate) node_notices: Vec<crate::service::notices::Source>,
     /// Resume from this older step, or start over with 0.
     ///
     /// tierkeep rolls back only once for each value, so you can leave the flag in your command: later

@@ -25,7 +25,10 @@ use libc::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 use tierkeep::util::clock::{Clock, Deadline, SystemClock};
 
 use super::messages::{Result, failure, info};
-use crate::exit::{FAILED, Failure, OK};
+use crate::{
+    exit::{FAILED, Failure, OK},
+    service::notices::{Source, at_first_notice},
+};
 
 /// The variable that the command and its descendants are recognised by.
 const TAG: &str = "_TIERKEEP_START";
@@ -93,6 +96,22 @@ pub(super) fn handle_signals() {
             }
         }
     }
+}
+
+/// Turns the first notice from these sources into a request to stop, unless there has been one.
+pub(super) fn stop_at_notice(sources: &[Source]) -> Result<()> {
+    let stop = |why: &str| {
+        // A second request could end the command before it has saved.
+        if !is_stopping() {
+            info(format_args!("stopping the command, because this machine is about to end: {why}"));
+            // SAFETY: the call has no arguments that refer to memory.
+            unsafe { libc::raise(SIGTERM) };
+        }
+    };
+    if sources.is_empty() {
+        return Ok(());
+    }
+    at_first_notice(sources, stop).map_err(|e| failure(format!("could not watch for notices: {e}")))
 }
 
 pub(super) fn is_ignored(number: c_int) -> bool {

@@ -20,7 +20,7 @@ mod leaving;
 mod status;
 mod metrics;
 mod node;
-mod notices;
+pub(crate) mod notices;
 mod open_files;
 mod page;
 mod peers;

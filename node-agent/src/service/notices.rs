@@ -1,5 +1,5 @@
 //! The setting `node_notices`: files and clouds' metadata services that announce the end of this machine.
-//! `leaving` acts on what they say.
+//! In an agent, `leaving` acts on what they say. `tierkeep run` stops its command.
 //!
 //! # Invariants
 //!
@@ -7,7 +7,7 @@
 //!   that would make the cloud take the machine sooner.
 //! - A source that fails keeps its last answer, and its failure is logged once.
 
-use std::{fmt, path::PathBuf, time::Duration};
+use std::{fmt, io, path::PathBuf, str::FromStr, time::Duration};
 
 use anyhow::Context;
 use reqwest::{Client, RequestBuilder, StatusCode, redirect::Policy};
@@ -36,12 +36,21 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 /// A place where a notice may appear. A cloud has the address of its metadata service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Source {
+pub(crate) enum Source {
     /// The node leaves while this file exists.
     File(PathBuf),
     Aws(String),
     Gcp(String),
     Azure(String),
+}
+
+impl FromStr for Source {
+    type Err = String;
+
+    fn from_str(word: &str) -> Result<Self, String> {
+        Self::parse(word)
+            .ok_or_else(|| format!("{word} is not aws, gcp, azure or an absolute path"))
+    }
 }
 
 impl Source {
@@ -93,11 +102,9 @@ impl fmt::Display for Source {
 pub(super) fn settings(given: Option<&SettingValue>) -> Result<Vec<Source>, Failure> {
     let Some(given) = given else { return Ok(Vec::new()) };
     let words = parse::list_of(&given.text, |word| Source::parse(word).is_some()).into_iter();
-    let source = |word| {
-        let why = format!("{word} is not aws, gcp, azure or an absolute path");
-        let hint = "as in aws, /run/node-ends, or aws=http://[fd00:ec2::254] for another address";
-        Source::parse(word).ok_or_else(|| wrong("node_notices", given, &why, hint))
-    };
+    let hint = "as in aws, /run/node-ends, or aws=http://[fd00:ec2::254] for another address";
+    let source =
+        |word: &str| word.parse().map_err(|why: String| wrong("node_notices", given, &why, hint));
     words.map(source).collect()
 }
 
@@ -142,6 +149,11 @@ impl Notices {
 
     /// Asks each source once.
     pub(super) async fn look(&mut self, leaving: &Leaving) {
+        leaving.by_notice(self.read().await);
+    }
+
+    /// Why the node leaves, if a source has a notice.
+    async fn read(&mut self) -> Option<String> {
         for WatchedSource { source, why, fails } in &mut self.watched {
             let reply = timeout(ANSWER_WITHIN, source.read(&self.client)).await;
             match reply.context("it does not answer").flatten() {
@@ -152,14 +164,29 @@ impl Notices {
                     *why = reply;
                 }
                 Err(e) if !std::mem::replace(fails, true) => tracing::warn!(
-                    "could not read notices from {source} ({e:#}), so the agent may miss a \
+                    "could not read notices from {source} ({e:#}), so tierkeep may miss a \
                      warning that this node will shut down: check node_notices"
                 ),
                 Err(_) => {}
             }
         }
-        leaving.by_notice(self.watched.iter().find_map(|one| one.why.clone()));
+        self.watched.iter().find_map(|one| one.why.clone())
     }
+}
+
+/// Calls `then` with the first notice, in a thread of its own.
+pub(crate) fn at_first_notice(sources: &[Source], then: fn(&str)) -> io::Result<()> {
+    let mut notices = Notices::new(sources).map_err(io::Error::other)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let wait = async move {
+        loop {
+            match notices.read().await {
+                Some(why) => break then(&why),
+                None => sleep(LOOK).await,
+            }
+        }
+    };
+    std::thread::Builder::new().spawn(move || runtime.block_on(wait)).map(drop)
 }
 
 async fn text(request: RequestBuilder) -> anyhow::Result<String> {

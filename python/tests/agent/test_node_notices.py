@@ -5,10 +5,12 @@ from __future__ import annotations
 import http.server
 import json
 import signal
+import subprocess
+import sys
 import threading
 
 import pytest
-from agents import Agent
+from agents import COMMAND, Agent
 from polling import until
 from test_node import Node, node, save
 
@@ -115,6 +117,33 @@ def test_preemption_notice_arriving_with_sigterm_saves_the_last_step(
     assert agent.process.wait(40) == 0
     assert tierkeep.latest_step(f"file://{tmp_path}/bucket/run") == 2
     assert "could not read notices" not in agent.log.read_text()
+
+
+TRAINS = """
+import sys, time, tierkeep
+state = {"steps": 0}
+with tierkeep.Checkpointer(sys.argv[1], every=10**6) as ckpt:
+    for step in ckpt.loop(state, 10**6):
+        state["steps"] += 1
+        print(step, flush=True)
+        time.sleep(0.05)
+"""
+
+
+def test_run_stops_its_command_at_a_notice_and_does_not_restart_it(run, metadata):
+    flags = ["--restarts=1", f"--node-notices=aws={metadata.url}"]
+    command = [COMMAND, "run", run, *flags, "--", sys.executable, "-c", TRAINS, run]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as job:
+        try:
+            assert job.stdout.readline() == b"1\n"
+            metadata.is_asked_again()
+            assert job.poll() is None
+            metadata.items[f"GET {SPOT}"] = "{}"
+            steps, errors = job.communicate(timeout=60)
+        finally:
+            job.terminate()
+    assert job.returncode == 143 and b"AWS takes this spot instance back" in errors
+    assert tierkeep.load(run) == {"steps": int(steps.split()[-1])}
 
 
 def test_node_drains_while_the_notice_file_exists(node, tmp_path):
