@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     error::{Error, Result},
-    tier::{Created, Tier, find_record},
+    tier::{Created, Tier, find_record, object::ObjectTier},
 };
 
 /// It has no checksum, so that an administrator can write it by hand.
@@ -32,21 +32,42 @@ pub(crate) struct Owner {
 
 impl Owner {
     pub(crate) fn read(bucket: &dyn Tier) -> Result<Option<Self>> {
-        let parse = |bytes: Vec<u8>| {
-            serde_json::from_slice(&bytes).map_err(|e| {
-                Error::invalid(format!(
-                    "{}/{OWNER} does not name the run's users ({e}): write them as in \
-                     {{\"users\":[1000]}}, or delete that object",
-                    bucket.address()
-                ))
-            })
-        };
-        find_record(bucket, OWNER)?.map(parse).transpose()
+        find_record(bucket, OWNER)?.map(|bytes| Self::parse(bucket, &bytes)).transpose()
+    }
+
+    fn parse(bucket: &dyn Tier, bytes: &[u8]) -> Result<Self> {
+        serde_json::from_slice(bytes).map_err(|e| {
+            Error::invalid(format!(
+                "{}/{OWNER} does not name the run's users ({e}): write them as in \
+                 {{\"users\":[1000]}}, or delete that object",
+                bucket.address()
+            ))
+        })
+    }
+
+    fn bytes(&self) -> Result<Vec<u8>> {
+        serde_json::to_vec(self).map_err(|e| Error::Bug(format!("{OWNER}: {e}")))
+    }
+
+    /// Changes only the group, and only while `uid` is one of the users. Returns the owner that the run has
+    /// then, or `None` if another writer was faster.
+    pub(crate) fn set_group(
+        bucket: &ObjectTier,
+        uid: u32,
+        group: Option<u32>,
+    ) -> Result<Option<Self>> {
+        let Some(old) = find_record(bucket, OWNER)? else { return Ok(None) };
+        let owner = Self::parse(bucket, &old)?;
+        if !owner.users.contains(&uid) || owner.group == group {
+            return Ok(Some(owner));
+        }
+        let owner = Self { group, ..owner };
+        Ok(bucket.replace(OWNER, &old, &owner.bytes()?)?.then_some(owner))
     }
 
     /// Records this owner unless the run has one. Returns the owner that it has then.
     pub(crate) fn claim(self, bucket: &dyn Tier) -> Result<Self> {
-        let bytes = serde_json::to_vec(&self).map_err(|e| Error::Bug(format!("{OWNER}: {e}")))?;
+        let bytes = self.bytes()?;
         while bucket.create(OWNER, &bytes)? == Created::Exists {
             if let Some(first) = Self::read(bucket)? {
                 return Ok(first);

@@ -172,11 +172,20 @@ impl GuardedBucket {
     fn update_group(&self, owner: Owner) -> Result<Owner> {
         let group = owner.users.contains(&self.run.uid).then(|| self.group()).flatten();
         let Some(group) = group.filter(|group| *group != owner.group) else { return Ok(owner) };
-        // Until the new object is there, the attempt records keep other users out.
-        match self.tier.delete(OWNER) {
+        let url = &self.bucket.url;
+        let bucket = object::ObjectTier::open(&url.parse()?, &self.bucket.options)?;
+        match Owner::set_group(&bucket, self.run.uid, group) {
+            Ok(Some(owner)) => Ok(owner),
+            Ok(None) => Err(Error::unavailable(format!("{url}/{OWNER} is being changed"))),
             Err(e) if e.kind() == ErrorKind::Unavailable => Err(e),
-            // A store that forbids deletions must not keep the owner out.
-            _ => Owner { group, ..owner }.claim(&*self.tier),
+            // A store that forbids the change must not keep the owner out.
+            Err(e) => {
+                let why = e.chain();
+                tracing::warn!(
+                    "{url} stays shared as before: change its object {OWNER} by hand ({why})"
+                );
+                Ok(owner)
+            }
         }
     }
 

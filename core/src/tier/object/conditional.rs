@@ -35,7 +35,7 @@ use std::{
 
 use backon::BlockingRetryable;
 use object_store::{
-    Error, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload, path::Path,
+    Error, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload, UpdateVersion, path::Path,
 };
 
 use super::{
@@ -146,6 +146,28 @@ impl ObjectCreator {
             CreateMethod::Conditional => create_or_find(store, path, bytes),
             CreateMethod::Looks => check_and_create(store, path, bytes),
         }
+    }
+}
+
+/// Replaces an object if it has the bytes `old`, and returns whether it had. A store without conditional
+/// writes may overwrite a change that comes between the two requests.
+pub(super) fn replace(store: &Store, path: &Path, old: &[u8], new: &[u8]) -> Result<bool, Error> {
+    let (meta, bytes) = store.ask(|store| {
+        wait(async {
+            let got = store.get(path).await?;
+            Ok((got.meta.clone(), got.bytes().await?))
+        })
+    })?;
+    if bytes != old {
+        return Ok(false);
+    }
+    let put = |mode: PutMode| {
+        store.ask(|store| wait(store.put_opts(path, new.to_vec().into(), mode.clone().into())))
+    };
+    match put(PutMode::Update(UpdateVersion { e_tag: meta.e_tag, version: meta.version })) {
+        Err(Error::Precondition { .. }) => Ok(false),
+        Err(e) if knows_no_condition(&e) => put(PutMode::Overwrite).map(|_| true),
+        other => other.map(|_| true),
     }
 }
 

@@ -141,6 +141,12 @@ impl ObjectTier {
         Ok(Self { address: self.address.with_prefix(self.path(dir)?), ..self.clone() })
     }
 
+    /// Replaces a small object with one conditional write. False if it no longer has the bytes `old`.
+    pub(crate) fn replace(&self, name: &str, old: &[u8], new: &[u8]) -> Result<bool> {
+        let replaced = conditional::replace(&self.store, &self.path(name)?, old, new);
+        replaced.map_err(|e| self.explained("replace", name, e))
+    }
+
     /// Same tier, with a shorter limit for requests that make no progress. For tests.
     #[cfg(feature = "testing")]
     #[must_use]
