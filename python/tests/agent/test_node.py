@@ -8,6 +8,7 @@ import contextlib
 import json
 import signal
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -252,3 +253,16 @@ def test_agent_never_blocks_node_removal_if_the_time_limit_for_that_is_zero(node
     assert node.rank()["object_step"] is None
     patches = [count for what, count in node.api.asked.items() if what.startswith("PATCH")]
     assert patches == [1], node.api.asked
+
+
+@pytest.mark.parametrize("is_tmpfs", [False, True])
+def test_folder_on_tmpfs_does_not_survive_a_power_cut(node, is_tmpfs):
+    agent = node.start()
+    with tempfile.TemporaryDirectory(dir="/dev/shm" if is_tmpfs else "/var/tmp") as folder:
+        node.ckpts.append(ckpt := tierkeep.Checkpointer(f"{folder}/run", agent=str(agent.socket)))
+        ckpt.save(5, {"w": numpy.zeros(4)}).wait("disk")
+        ask = [COMMAND, "status", "--agent", str(agent.socket)]
+        rows = subprocess.run(ask, capture_output=True, text=True).stdout.splitlines()
+        ckpt.close()
+    power = next(row for row in rows if row.split()[:1] == ["power"])
+    assert ("step 5" in power) != is_tmpfs, power

@@ -261,7 +261,7 @@ impl Check<'_> {
             self.node.health.known.is_gone(location);
             return Ok(None);
         }
-        let located = Located::find(&inventory, report.is_on_file_server)?;
+        let located = Located::find(&inventory, &report)?;
         let uploaded = report.uploads.keys().filter(|key| located.lineage.contains(key)).max();
         let claims = survival::survival(&located.checkpoints, uploaded);
         let mut times = report.uploads.clone();

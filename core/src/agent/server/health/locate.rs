@@ -13,7 +13,10 @@ use std::{
     sync::Arc,
 };
 
-use super::survival::{Checkpoints, Copies, Exposure, survival};
+use super::{
+    nodes::RunReport,
+    survival::{Checkpoints, Copies, Exposure, survival},
+};
 use crate::{
     catalog::{
         attempt::{Attempts, Lineage},
@@ -47,10 +50,7 @@ pub(in crate::agent::server) struct Located {
 type Places = BTreeMap<u32, Vec<(String, TierKind)>>;
 
 impl Located {
-    pub(in crate::agent::server) fn find(
-        inventory: &Arc<Inventory>,
-        is_on_file_server: bool,
-    ) -> Result<Self> {
+    pub(super) fn find(inventory: &Arc<Inventory>, report: &RunReport) -> Result<Self> {
         let [rams, disks] = PeersTier::both(inventory);
         let tiers: [&dyn Tier; 2] = [&rams, &disks];
         let mut found = survey(&tiers)?;
@@ -71,7 +71,7 @@ impl Located {
         let bad = [bad_marks(&rams)?, bad_marks(&disks)?].concat();
         let savers_of = |key: &CheckpointKey| Some(attempts.find_or_rebuild(&key.attempt)?.savers);
         let exposure = |key: &CheckpointKey, savers: &[u32], places: &Places| {
-            exposure(inventory, key, (savers, places), is_on_file_server)
+            exposure(inventory, key, (savers, places), report)
         };
         for key in found.iter().map(|found| &found.key) {
             if let Some(files) = damage_records(&disks, key)?.first() {
@@ -131,8 +131,9 @@ fn exposure(
     inventory: &Inventory,
     key: &CheckpointKey,
     (savers, places): (&[u32], &Places),
-    is_on_file_server: bool,
+    report: &RunReport,
 ) -> Result<Exposure> {
+    let is_on_file_server = report.is_on_file_server;
     let mut exposure = Exposure { is_on_file_server, ..Exposure::default() };
     // A plan relies on the other shards of its group as they are listed.
     let is_undamaged =
@@ -140,7 +141,10 @@ fn exposure(
     for rank in savers {
         let nodes = |tier| {
             let copies = places.get(rank).into_iter().flatten();
-            copies.filter(|copy| copy.1 == tier).map(|copy| copy.0.clone()).collect()
+            let kind = |(node, kind): &(String, TierKind)| {
+                if report.without_disk.contains(node) { TierKind::Ram } else { *kind }
+            };
+            copies.filter(|copy| kind(copy) == tier).map(|copy| copy.0.clone()).collect()
         };
         let mut copies =
             Copies { in_ram: nodes(TierKind::Ram), on_disk: nodes(TierKind::Disk), parity: None };

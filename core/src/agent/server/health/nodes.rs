@@ -39,6 +39,8 @@ pub(super) struct NodeReport {
 pub(super) struct RunReport {
     pub(super) is_running: bool,
     pub(super) is_on_file_server: bool,
+    /// The nodes on which the run's folder is on tmpfs.
+    pub(super) without_disk: BTreeSet<String>,
     /// When the job began that has `bucket`.
     started_unix_ms: u64,
     pub(super) bucket: Option<String>,
@@ -69,6 +71,7 @@ impl RunReport {
         for report in reports {
             all.is_running |= report.is_running;
             all.is_on_file_server &= report.is_on_file_server || report.started_unix_ms == 0;
+            all.without_disk.extend(report.without_disk);
             all.failures.extend(report.failures);
             all.kept_in_ram.extend(report.kept_in_ram);
             all.do_uploads_wait_for_disk |= report.do_uploads_wait_for_disk;
@@ -156,6 +159,7 @@ fn run_report(run: LocalRun<'_>) -> RunReport {
         report.uploads.extend(known.upload);
         report.is_on_file_server = mount::is_on_file_server(&run.home());
     }
+    report.without_disk.extend(mount::is_memory(&run.home()).then_some(node));
     report
 }
 
