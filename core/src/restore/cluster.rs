@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     catalog::{
-        attempt::Attempts,
+        attempt::{Attempts, Parent},
         availability::Availability,
         disk_replicas::{ReplicaRecord, user_mark},
         nodes::{Roster, marked_on_disks, marked_on_peers, names},
@@ -346,12 +346,23 @@ impl Reader {
         purpose: Purpose,
     ) -> Result<ResumePoint> {
         let decision = self.resume_point(attempts, request, purpose)?;
-        if decision.parent.is_none()
-            && let Some((_, error)) = self.newest_elsewhere(attempts)?
-        {
-            return Err(error);
+        let wants_newest =
+            purpose == Purpose::Read && request.step.is_none() && request.attempt.is_none();
+        if decision.parent.is_some() && !wants_newest {
+            return Ok(decision);
         }
-        Ok(decision)
+        match (self.newest_elsewhere(attempts)?, decision.parent) {
+            (Some((_, error)), None) => Err(error),
+            // A restart would resume from that step. A live job is about to store a newer one anyway.
+            (Some((newer, error)), Some(Parent { step, .. }))
+                if newer.step.0 > step && !self.is_running(attempts)? =>
+            {
+                Err(unavailable(format!(
+                    "{error}. To read the older step {step}, name it (--step {step}, step={step})"
+                )))
+            }
+            _ => Ok(decision),
+        }
     }
 
     /// The checkpoint that `request` names, without the rules of a start.

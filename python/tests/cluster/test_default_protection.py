@@ -2,8 +2,10 @@
 
 import itertools
 import shutil
+import sys
 
 import pytest
+from lab import LabUnavailableError
 from nodes_job import Job, agents, assert_nothing_is_left, cluster
 from polling import TimedOutError, until
 
@@ -286,6 +288,22 @@ def test_newest_step_survives_the_loss_of_a_slice(lab, variable, value):
 
 
 @pytest.mark.long
+def test_load_names_the_newer_step_that_a_restart_would_resume_from(lab):
+    nodes = lab.nodes[:2]
+    job = started(nodes)
+    job.save(100, "disk")
+    job.save(101, "peer")
+    job.each("ckpt.wait_all('peer')")
+    for node in nodes:
+        node.kill_all()
+    job.kill()
+    load = "import sys, tierkeep; print(tierkeep.load(sys.argv[1], {}, rank=0)['w'][0])"
+    with pytest.raises(LabUnavailableError, match=r"step 101.* older step 100, name it"):
+        nodes[0].run(sys.executable, "-c", load.format(None), str(lab.run))
+    assert nodes[0].run(sys.executable, "-c", load.format(100), str(lab.run)) == "10000.0\n"
+    started(nodes, 101).kill()
+
+
 def test_start_names_the_step_that_it_has_lost_with_both_copies_of_a_shard(lab):
     nodes = lab.nodes[:4]
     job = started(nodes)

@@ -78,7 +78,7 @@ def load(
     Raises:
         CheckpointNotFoundError: The run or the step does not exist.
         UnavailableError: The bucket does not answer, or a part of the checkpoint is on a node that
-            could not be reached.
+            could not be reached. The error then names any older step that you can read instead.
         CorruptError: No tier has an intact copy of the checkpoint.
         InvalidError: A pattern in `include` matches nothing.
         MismatchError: A sharded tensor cannot be put together, because the slices that the ranks
