@@ -14,13 +14,18 @@
 
 mod marking;
 
-use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Mutex,
+    time::Duration,
+};
 
 use crate::{
     catalog::{
         attempt::{AttemptRecord, Attempts},
         holds::{Hold, Holds, holds_if_stored},
         notes,
+        survey::CheckpointListing,
     },
     config::{
         best::KeepBest,
@@ -110,6 +115,8 @@ impl Reason {
 
 #[derive(Debug, Default)]
 struct KeptState {
+    /// The multiples of `keep_every` that retention has seen sealed. It never deletes them.
+    multiples: BTreeSet<CheckpointKey>,
     /// The steps of this start that have a hold.
     held: BTreeMap<CheckpointKey, Head>,
     /// When a save first asked for the slot of a kept step.
@@ -142,6 +149,17 @@ pub(crate) fn head_in(tiers: &[&dyn Tier], key: &CheckpointKey, rank: u32) -> He
 pub(crate) struct KeptSteps(Mutex<KeptState>);
 
 impl KeptSteps {
+    /// Called with what retention has `found` in a durable tier.
+    pub(super) fn note_multiples(&self, found: &[CheckpointListing], holds: &Holds) {
+        let is_multiple = |key| holds.get(key).is_some_and(|all| all.contains(&Hold::Multiple));
+        let kept = found.iter().filter(|it| it.sealed() && !it.deleted() && is_multiple(&it.key));
+        locked(&self.0).multiples.extend(kept.map(|it| it.key.clone()));
+    }
+
+    pub(super) fn multiples(&self) -> BTreeSet<CheckpointKey> {
+        locked(&self.0).multiples.clone()
+    }
+
     /// Adds a step of the start `record`. Returns the holds of that start's steps, and the steps that are no
     /// longer among the best.
     fn judge(

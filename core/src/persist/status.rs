@@ -214,7 +214,7 @@ impl Persister {
         self.disk.capacity()
     }
 
-    /// In words, each kept step that was lost when the run's folder was deleted.
+    /// In words, each kept step that was deleted under the job.
     pub(crate) fn deleted_kept_steps(&self) -> Vec<String> {
         self.disk.deleted_kept_steps()
     }

@@ -219,7 +219,7 @@ pub(crate) trait RunningAttempt: Send + Sync {
     fn retry_disk(&self, begins: bool) -> Result<(bool, Option<u64>)>;
     /// How much this rank's disk can hold.
     fn measure_disk(&self) -> Result<Option<Capacity>>;
-    /// The kept steps that were deleted with the run's folder, each in words.
+    /// The kept steps that were deleted under the job, each in words.
     fn find_deleted_steps(&self) -> Result<Vec<String>>;
 }
 

@@ -890,7 +890,7 @@ pub struct DiskCapacity {
     #[prost(bool, tag = "3")]
     pub has_stand_in: bool,
 }
-/// This rank closes, and asks which kept steps were deleted with the run's folder.
+/// This rank closes, and asks which kept steps were deleted under the job.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FindDeletedSteps {}
 /// Reads one of the files beside the steps, from the run's last tier.

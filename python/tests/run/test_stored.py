@@ -4,6 +4,7 @@ import contextlib
 import os
 import random
 import re
+import shutil
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -165,6 +166,16 @@ def test_forked_child_reports_a_lost_step_without_close(run, lives, blocked, exp
     )
     command = [sys.executable, "-c", script, run, lives, str(blocked), "0"]
     assert subprocess.run(command, check=False, timeout=100).returncode == expected
+
+
+@pytest.mark.parametrize("scheme", ["", "file://"])
+def test_close_names_kept_steps_that_were_deleted_while_the_job_ran(run, scheme):
+    ckpt = tierkeep.Checkpointer(f"{scheme}{run}", keep_every=2)
+    for step in range(1, 10):
+        ckpt.save(step, state(step)).wait("object" if scheme else "disk", 60)
+        if step == 7:
+            shutil.rmtree(run / f"{2:020}")
+    assert re.findall(r"(\d+) should stay .* deleted while the job ran", close([ckpt])) == ["2"]
 
 
 @pytest.mark.slow

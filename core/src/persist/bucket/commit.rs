@@ -139,7 +139,9 @@ impl BucketLane {
         missing.try_for_each(|key| retention::pin(tier, key))?;
         facts.hold(Hold::Pinned, &pinned | &on_disk);
         facts.hold(Hold::Copying, keys.into_iter().filter(is_later).chain(self.passed()));
-        let mut victims = retention::victims(&rules, &facts, &holds(&rules, &facts));
+        let held = holds(&rules, &facts);
+        self.context.kept.note_multiples(&found, &held);
+        let mut victims = retention::victims(&rules, &facts, &held);
         {
             let mut state = locked(&self.state);
             victims.retain(|victim| !state.in_grace.contains(&victim.key));

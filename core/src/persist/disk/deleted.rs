@@ -1,4 +1,5 @@
 //! Goes on after the run's folder was deleted under the job, and remembers the kept steps that went with it.
+//! At the close, it also finds the multiples of `keep_every` that were deleted one by one.
 //!
 //! # Invariants
 //!
@@ -7,7 +8,7 @@
 //!   bring a deleted run back.
 //! - A node-local disk with replicas is left to their repair.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::DiskLane;
 use crate::{
@@ -18,7 +19,7 @@ use crate::{
     },
     cluster::decisions::Lane,
     error::Result,
-    format::paths::{ATTEMPTS, CheckpointKey},
+    format::paths::{ATTEMPTS, CheckpointKey, parse_step_dir},
     persist::kept::Reason,
     restore::deleted::has_lost_folder,
     tier::Tier,
@@ -38,6 +39,10 @@ pub(super) struct Deletion {
 impl DiskLane {
     fn has_records_folder(&self) -> bool {
         self.context.config.home().join(ATTEMPTS).is_dir()
+    }
+
+    pub(super) fn is_repaired_from_replicas(&self) -> bool {
+        self.replica.is_some() && !self.context.disk.is_shared()
     }
 
     /// Called with the holds that retention has found.
@@ -79,7 +84,7 @@ impl DiskLane {
         let config = &context.config;
         let noticed_at = locked(&self.state).deletion.noticed_at;
         if (noticed_at.is_none() && self.has_records_folder())
-            || (self.replica.is_some() && !context.disk.is_shared())
+            || self.is_repaired_from_replicas()
             || context.disk_limits.check_mounted().is_err()
         {
             return Ok(());
@@ -108,7 +113,7 @@ impl DiskLane {
         Ok(())
     }
 
-    /// In words, each kept step that was deleted with the folder and that no durable tier has.
+    /// In words, each kept step that was deleted under the job and that no durable tier has.
     pub(in crate::persist) fn deleted_kept_steps(&self) -> Vec<String> {
         let context = &self.context;
         let mut gone = locked(&self.state).deletion.gone.clone();
@@ -119,11 +124,32 @@ impl DiskLane {
             gone.retain(|key, reason| *reason != Reason::Best || best.contains(key));
         }
         let tiers = [Some(&*context.disk), context.sources.bucket.as_deref()];
+        for key in self.vanished_multiples(tiers.iter().flatten().copied()).unwrap_or_default() {
+            gone.entry(key).or_insert(Reason::Multiple);
+        }
         let lacks = |tier: &dyn Tier, key| TierListing::of(tier, key).is_ok_and(|it| !it.sealed);
         let lost = gone.iter().filter(|(key, _)| tiers.iter().flatten().all(|it| lacks(*it, key)));
         lost.map(|(key, reason)| {
-            format!("{} {}, but it was deleted with the run's folder", key.step, reason.in_words())
+            format!("{} {}, but it was deleted while the job ran", key.step, reason.in_words())
         })
         .collect()
+    }
+
+    /// The multiples whose folders no tier has, with one listing for each tier.
+    fn vanished_multiples<'a>(
+        &self,
+        tiers: impl Iterator<Item = &'a dyn Tier>,
+    ) -> Result<BTreeSet<CheckpointKey>> {
+        let mut multiples = self.context.kept.multiples();
+        if multiples.is_empty() {
+            return Ok(multiples);
+        }
+        let mut steps = BTreeSet::new();
+        for tier in tiers {
+            steps.extend(tier.list("")?.iter().filter_map(|it| parse_step_dir(&it.name)));
+        }
+        // Without a later step, the script may have deleted its run after its last save.
+        multiples.retain(|key| !steps.contains(&key.step) && steps.last() > Some(&key.step));
+        Ok(multiples)
     }
 }

@@ -191,6 +191,9 @@ impl DiskLane {
         self.drop_owed_if_full(&found, &mut held);
         self.note_spared(&found, &held);
         self.note_kept(&held);
+        if !self.is_repaired_from_replicas() {
+            self.context.kept.note_multiples(&found, &held);
+        }
         let victims = retention::victims(&rules, &facts, &held);
         victims.iter().for_each(|victim| survey.forget(victim.key.step));
         locked(&self.state).survey = survey;
