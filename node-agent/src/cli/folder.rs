@@ -79,8 +79,8 @@ pub(crate) struct Run {
     ///
     /// Pass aws, gcp or azure to ask that cloud's metadata service every second, or the absolute path of a
     /// file whose appearance is the notice
-    #[arg(long, value_name = "CLOUD|FILE,...", value_delimiter = ',')]
-    pub(crate) node_notices: Vec<crate::service::notices::Source>,
+    #[arg(long, value_name = "CLOUD|FILE,...")]
+    pub(crate) node_notices: Option<String>,
     /// Resume from this older step, or start over with 0.
     ///
     /// tierkeep rolls back only once for each value, so you can leave the flag in your command: later

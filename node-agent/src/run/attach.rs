@@ -68,7 +68,7 @@ pub(crate) fn run_attached(cli: &Cli, args: &Run, export: Export) -> Result<i32>
     // Launchers such as torchrun would die of the warning while the ranks save. The ranks handle it anyway.
     let ignored = slurm.as_ref().map(|_| slurm::WARNING);
     child::handle_signals();
-    child::stop_at_notice(&args.node_notices)?;
+    child::stop_at_notice(args.node_notices.as_deref())?;
     let mut has_work_left = true;
     let mut last_copies = LastCopies::default();
     let mut nodes = OtherNodes::new(args, &config);

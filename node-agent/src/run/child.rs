@@ -27,7 +27,7 @@ use tierkeep::util::clock::{Clock, Deadline, SystemClock};
 use super::messages::{Result, failure, info};
 use crate::{
     exit::{FAILED, Failure, OK},
-    service::notices::{Source, at_first_notice},
+    service::notices::at_first_notice,
 };
 
 /// The variable that the command and its descendants are recognised by.
@@ -99,7 +99,7 @@ pub(super) fn handle_signals() {
 }
 
 /// Turns the first notice from these sources into a request to stop, unless there has been one.
-pub(super) fn stop_at_notice(sources: &[Source]) -> Result<()> {
+pub(super) fn stop_at_notice(sources: Option<&str>) -> Result<()> {
     let stop = |why: &str| {
         // A second request could end the command before it has saved.
         if !is_stopping() {
@@ -108,10 +108,7 @@ pub(super) fn stop_at_notice(sources: &[Source]) -> Result<()> {
             unsafe { libc::raise(SIGTERM) };
         }
     };
-    if sources.is_empty() {
-        return Ok(());
-    }
-    at_first_notice(sources, stop).map_err(|e| failure(format!("could not watch for notices: {e}")))
+    sources.map_or(Ok(()), |sources| at_first_notice(sources, stop))
 }
 
 pub(super) fn is_ignored(number: c_int) -> bool {

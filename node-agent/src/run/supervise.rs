@@ -44,7 +44,7 @@ const FIRST_STEP: u32 = 30;
 pub(crate) fn run_with_folder(cli: &Cli, args: &Run, folder: &Path) -> Result<i32> {
     let slurm = SlurmJob::watch();
     child::handle_signals();
-    child::stop_at_notice(&args.node_notices)?;
+    child::stop_at_notice(args.node_notices.as_deref())?;
     let ended = run(cli, args, folder);
     // The exit code does not show whether the trainer has finished or has stopped.
     slurm.inspect(SlurmJob::requeue_if_interrupted);

@@ -7,7 +7,7 @@
 //!   that would make the cloud take the machine sooner.
 //! - A source that fails keeps its last answer, and its failure is logged once.
 
-use std::{fmt, io, path::PathBuf, str::FromStr, time::Duration};
+use std::{fmt, io, path::PathBuf, time::Duration};
 
 use anyhow::Context;
 use reqwest::{Client, RequestBuilder, StatusCode, redirect::Policy};
@@ -36,21 +36,12 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 /// A place where a notice may appear. A cloud has the address of its metadata service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Source {
+pub(super) enum Source {
     /// The node leaves while this file exists.
     File(PathBuf),
     Aws(String),
     Gcp(String),
     Azure(String),
-}
-
-impl FromStr for Source {
-    type Err = String;
-
-    fn from_str(word: &str) -> Result<Self, String> {
-        Self::parse(word)
-            .ok_or_else(|| format!("{word} is not aws, gcp, azure or an absolute path"))
-    }
 }
 
 impl Source {
@@ -102,9 +93,11 @@ impl fmt::Display for Source {
 pub(super) fn settings(given: Option<&SettingValue>) -> Result<Vec<Source>, Failure> {
     let Some(given) = given else { return Ok(Vec::new()) };
     let words = parse::list_of(&given.text, |word| Source::parse(word).is_some()).into_iter();
-    let hint = "as in aws, /run/node-ends, or aws=http://[fd00:ec2::254] for another address";
-    let source =
-        |word: &str| word.parse().map_err(|why: String| wrong("node_notices", given, &why, hint));
+    let source = |word| {
+        let why = format!("{word} is not aws, gcp, azure or an absolute path");
+        let hint = "as in aws, /run/node-ends, or aws=http://[fd00:ec2::254] for another address";
+        Source::parse(word).ok_or_else(|| wrong("node_notices", given, &why, hint))
+    };
     words.map(source).collect()
 }
 
@@ -174,8 +167,15 @@ impl Notices {
     }
 }
 
-/// Calls `then` with the first notice, in a thread of its own.
-pub(crate) fn at_first_notice(sources: &[Source], then: fn(&str)) -> io::Result<()> {
+/// Calls `then` with the first notice from the sources that a `flag` names, in a thread of its own.
+pub(crate) fn at_first_notice(flag: &str, then: fn(&str)) -> Result<(), Failure> {
+    let sources =
+        settings(Some(&SettingValue { text: flag.into(), from: "--node-notices".into() }))?;
+    let failed = |source| tierkeep::Error::Io { what: "watch for notices".into(), source };
+    Ok(spawn_watcher(&sources, then).map_err(failed)?)
+}
+
+fn spawn_watcher(sources: &[Source], then: fn(&str)) -> io::Result<()> {
     let mut notices = Notices::new(sources).map_err(io::Error::other)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let wait = async move {
