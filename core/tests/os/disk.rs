@@ -83,6 +83,11 @@ pub fn add_file_server(root: &Path) {
     with(|os| os.file_server = Some(root.into()));
 }
 
+pub(super) fn is_on_disk(path: &[u8]) -> bool {
+    let path = Path::new(OsStr::from_bytes(path));
+    with(|os| os.disks.iter().any(|disk| path.starts_with(&disk.root)))
+}
+
 pub(super) fn is_on_file_server(path: &[u8]) -> bool {
     let path = Path::new(OsStr::from_bytes(path));
     with(|os| os.file_server.as_ref().is_some_and(|root| path.starts_with(root)))

@@ -255,6 +255,8 @@ hooks! {
         let result = real::statfs64(path, about);
         if result == 0 && disk::is_on_file_server(CStr::from_ptr(path).to_bytes()) {
             (*about).f_type = libc::NFS_SUPER_MAGIC;
+        } else if result == 0 && disk::is_on_disk(CStr::from_ptr(path).to_bytes()) {
+            (*about).f_type = libc::EXT4_SUPER_MAGIC; // The simulation keeps its disks on tmpfs.
         }
         result
     }

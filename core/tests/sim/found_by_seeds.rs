@@ -590,22 +590,28 @@ fn finished_run_gives_up_its_memory_although_another_with_its_path_has_more_atte
     });
 }
 
-/// The job has no replicas and no memory for a further slot, so its kept step can go nowhere else.
+/// The job has no replicas and no memory for a further slot, so a kept step lasts only while its slot does.
 #[test]
-fn save_waits_for_a_full_disk_only_until_it_takes_the_kept_step() {
+fn saves_go_on_while_the_disk_is_full_and_kept_steps_reach_it_afterwards() {
     seeds::check(1, 1, |cluster, seed| {
         let plain = Setup { replicas: 0, keep: Keep::Multiples, ..plain_setup(2) };
         let mut trial = start(cluster, seed, Setup { is_ram_tight: true, ..plain })?;
         disk::set_health(1, disk::Health::Full);
+        assert!(trial.run.next_step().is_multiple_of(KEEP_EVERY));
+        for _ in 0..3 {
+            assert!(trial.run.save(Level::Ram)?);
+        }
+        while !trial.run.next_step().is_multiple_of(KEEP_EVERY) {
+            assert!(trial.run.save(Level::Ram)?);
+        }
         let kept = trial.run.next_step();
-        assert!(kept.is_multiple_of(KEEP_EVERY));
+        assert!(trial.run.save(Level::Ram)?);
+        os::sleep(SAVE_WITHIN);
+        trial.clear_faults();
+        os::sleep(2 * SAVE_WITHIN);
         for _ in 0..2 {
             assert!(trial.run.save(Level::Ram)?);
         }
-        let saving = trial.run.begin_save(Level::Ram, 4 * SAVE_WITHIN);
-        os::sleep(SAVE_WITHIN);
-        trial.clear_faults();
-        assert!(trial.run.end_save(Level::Ram, &saving.within(2 * SAVE_WITHIN))?);
         trial.run.job.kill();
         trial.run.roll_back(2, kept)
     });

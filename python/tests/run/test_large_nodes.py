@@ -118,10 +118,10 @@ def test_tensor_files_on_extra_disks_are_readable_and_deleted_with_their_checkpo
 
 
 @pytest.mark.parametrize(
-    ("timeout_s", "idle_s", "calls"), [(None, 1, 5), (None, 9e9, 1), (1800, 1, 1)]
+    ("timeout_s", "idle_s", "waited"), [(None, 1, 2000), (None, 9e9, 1800), (900, 1, 900)]
 )
 def test_close_keeps_waiting_while_writes_progress_unless_a_timeout_was_given(
-    run: Path, monkeypatch: pytest.MonkeyPatch, timeout_s: float | None, idle_s: float, calls: int
+    run: Path, monkeypatch: pytest.MonkeyPatch, timeout_s: float | None, idle_s: float, waited: int
 ) -> None:
     ckpt = tierkeep.Checkpointer(run)
     handle, waits = ckpt._session.handle, []
@@ -131,7 +131,7 @@ def test_close_keeps_waiting_while_writes_progress_unless_a_timeout_was_given(
 
     def close(seconds: float, now: bool, failed: bool = False) -> bool:
         waits.extend([] if now else [seconds])
-        return (now or len(waits) == 5) and handle.close(60, now, failed)
+        return (now or sum(waits) >= 2000) and handle.close(60, now, failed)
 
     ckpt._session.opened = SimpleNamespace(
         close=close,
@@ -140,6 +140,6 @@ def test_close_keeps_waiting_while_writes_progress_unless_a_timeout_was_given(
         check_stored=handle.check_stored,
     )
     monkeypatch.setattr(_session, "time", SimpleNamespace(monotonic=lambda: sum(waits)))
-    with pytest.raises(tierkeep.DeadlineError) if calls == 1 else contextlib.nullcontext():
+    with pytest.raises(tierkeep.DeadlineError) if waited < 2000 else contextlib.nullcontext():
         ckpt.close(timeout_s)
-    assert len(waits) == calls
+    assert sum(waits) == waited
