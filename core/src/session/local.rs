@@ -220,7 +220,11 @@ impl LocalSession {
         let start_lock = match storage.config.leads().then(|| storage.start_lock()) {
             // Ranks with peers find their leader through its agent.
             Some(Err(e)) if storage.peers.is_some() && is_broken(&e) => None,
-            other => other.transpose().map_err(|e| if_full(&storage.config, e))?,
+            other => {
+                other.transpose().map_err(|e| if_full(&storage.config, e)).inspect_err(|e| {
+                    failure::report(&storage.config, storage.peers.as_ref(), start, e)
+                })?
+            }
         };
         Ok(Self {
             storage,

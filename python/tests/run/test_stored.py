@@ -243,6 +243,22 @@ def test_saves_continue_if_more_kept_steps_wait_for_room_than_have_slots(small_r
 
 
 @pytest.mark.system
+def test_other_ranks_learn_that_the_first_cannot_start_in_a_full_folder(small_run):
+    def start(rank, letter):
+        ckpt = tierkeep.Checkpointer(small_run, rank=rank, world_size=2, attempt_id=32 * letter)
+        ckpt.restore(state(0))
+        return ckpt
+
+    assert not close([start(0, "a"), start(1, "a")])
+    with contextlib.suppress(OSError):
+        (small_run.parent / "filler").write_bytes(bytes(25 * SHARD))
+    with pytest.raises(tierkeep.UnavailableError, match="its disk is full"):
+        start(0, "b")
+    with pytest.raises(tierkeep.UnavailableError, match=r"rank 0 could not start: .* full"):
+        start(1, "b")
+
+
+@pytest.mark.system
 def test_only_a_new_run_without_another_tier_is_refused_on_a_small_disk(small_run, owner, tmp_path):
     large = state(1, 25 * SHARD)
     for _ in range(2):  # The refused step does not make the next start a resumed one.

@@ -68,7 +68,11 @@ pub(crate) fn report(config: &Config, peers: Option<&Peers>, start: Id, error: &
                 let _ = messages.record(&format!("{REMEDIES}{name}"), &remedies);
             }
             let Failure { kind, message, .. } = convert::failure(error);
-            let _ = messages.record(&name, &format!("{kind} {message:.900}"));
+            if messages.record(&name, &format!("{kind} {message:.900}")).is_err() {
+                // A record of less than 60 bytes needs no block of the disk.
+                let _ =
+                    messages.record(&name, &format!("{kind} see its log; the folder may be full"));
+            }
         }
         None => {}
     }
