@@ -327,3 +327,20 @@ def test_saved_generator_of_a_loader_is_not_reported_as_missing(run, caplog):
         for _ in ckpt.loop({"w": torch.ones(1)}, 4, data=forever(loader)):
             pass
     assert not warnings(caplog)
+
+
+@pytest.mark.parametrize("kind", ["python", "numpy", "torch"])
+def test_generator_that_shuffles_with_random_numbers_of_the_state(run, caplog, kind):
+    def train(path, total):
+        rng, order = {
+            "python": (random.Random(3), lambda: rng.sample(range(10), 10)),
+            "numpy": (np.random.default_rng(3), lambda: rng.permutation(10)),
+            "torch": (torch.Generator().manual_seed(3), lambda: torch.randperm(10, generator=rng)),
+        }[kind]
+        rows = (int(row) for _ in itertools.count() for row in order())
+        with tierkeep.Checkpointer(path) as ckpt:
+            return [row for _, row in ckpt.loop({"rng": rng}, total, data=rows)]
+
+    resumed = [row for total in (4, 14, 20, 33) for row in train(run, total)]
+    assert resumed == train(run.with_name("plain"), 33)
+    assert warnings(caplog) == []

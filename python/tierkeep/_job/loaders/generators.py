@@ -16,6 +16,7 @@ from typing import Any
 
 from tierkeep._job.loaders.parts import parts_of
 from tierkeep._state import _data_libraries, _encoded, _tree
+from tierkeep._state._paths import place
 from tierkeep._state._rng import gpus_in_use, is_generator, plain
 from tierkeep._state._variables import attributes
 
@@ -31,13 +32,15 @@ _OPAQUE = (type, types.ModuleType, types.FunctionType)
 
 
 class Generators:
-    """The global generators, and those that `data` contains: in its samplers, data sets
-    and transforms, also inside lists and dicts. Generators of the data that are created later are
-    found only in the attributes of its `parts_of`.
+    """The global generators, those of the `state`, and those that `data` contains: in its samplers,
+    data sets and transforms, also inside lists and dicts. Generators of the data that are created
+    later are found only in the attributes of its `parts_of`.
     """
 
-    def __init__(self, data: Any) -> None:
+    def __init__(self, data: Any, state: Any = None) -> None:
         self._data = data
+        leaves = _tree.leaves(state, tensors=False)
+        self._of_state = {f"state/{place(keys)}": one for keys, one in leaves if is_generator(one)}
         for part in parts_of(data).values():
             if attributes(part).get("num_workers") == 0:
                 _data_libraries.create_generator(attributes(part).get("collate_fn"))
@@ -94,7 +97,8 @@ class Generators:
             found["torch"] = _encoded.Accessors(torch.get_rng_state, torch.set_rng_state)
             for kind, gpus in gpus_in_use(torch).items():  # A wrapper may augment on the GPU.
                 found[kind] = _encoded.Accessors(gpus.get_rng_state, gpus.set_rng_state)
-        return found | {name: _encoded.accessors(one) for name, one in self.own().items()}
+        others = self._of_state | self.own()
+        return found | {name: _encoded.accessors(one) for name, one in others.items()}
 
 
 def origin_of(state: Any) -> int:

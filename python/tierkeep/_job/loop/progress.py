@@ -54,7 +54,7 @@ class Progress:
         self._schedulers = [_rates.unwrapped(one) for one in objects if _rates.is_scheduler(one)]
         self._rng = None if any(isinstance(live, Rng) for live in objects) else Rng()
         self._devices = param_devices(state)
-        self._generators = Generators(data)
+        self._generators = Generators(data, state)
         self._others = OtherLoaders(session.changes, parts_of(data).values())
         self._objects: list[Any] = []
         self._first_numbers: dict[str, Any] = {}
