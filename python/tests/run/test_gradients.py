@@ -111,6 +111,22 @@ def test_gradient_that_was_cleared_in_place_comes_back_as_zero(run):
     assert [one.grad.count_nonzero() for one in job.model.parameters()] == [0] * 4
 
 
+@pytest.mark.parametrize("to_none", [True, False])
+def test_layer_that_only_some_steps_use_resumes_exactly(run, to_none):
+    def train(path, last):
+        job = Job()
+        with tierkeep.Checkpointer(path) as ckpt:
+            for step in ckpt.loop(job.state, last):
+                job.model.zero_grad(to_none)
+                job.model[: 1 + (step % 5 == 1)](torch.ones(2)).square().sum().backward()
+                for optimizer in job.optimizers:
+                    optimizer.step()
+        return job.weights()
+
+    resumed = [train(run, last) for last in (1, 3, 6, 12)][-1]
+    assert resumed == train(run.with_name("plain"), 12)
+
+
 def test_restore_replaces_the_scripts_gradients_in_their_memory(run):
     saved_steps(run, saved := Job((1, 4)), 2, every=2)
     job = Job()

@@ -4,6 +4,8 @@
 
 - A gradient is left out only if an optimizer has used it in the newest step, and it is unchanged
   since. An update that calls no hook, such as the replay of a CUDA graph, therefore costs bytes.
+- If the script may clear in place, a checkpoint records which parameters have a gradient, because
+  an optimizer treats a zero otherwise than None.
 - Gradients are read only if they were changed in place after that update, to see if they are zero.
 - Nothing here keeps a tensor alive, or refers weakly to a DTensor (see `_tensors.local`).
 """
@@ -61,6 +63,8 @@ class Gradients:
         self._used: dict[int, _Used] = {}
         #: The last result of `to_save` that had only zeros, with the ids of their parameters.
         self._zeros: tuple[list[int], dict[str, Any]] = [], {}
+        #: Whether two updates have used the same gradient tensor. None until two have used any.
+        self._reuses: bool | None = None
         self._updates = self._steps = 0
         self._is_hooked = False
         self._add_hook()
@@ -128,8 +132,11 @@ class Gradients:
         for param in params:
             if (gradient := param.grad) is None:
                 used[id(param)] = now, None, 0
-            else:
-                used[id(param)] = now, weakref.ref(_tensors.local(gradient)), _version(gradient)
+                continue
+            local, (_, seen, _) = _tensors.local(gradient), used.get(id(param), (0, None, 0))
+            if seen is not None and not self._reuses:
+                self._reuses = seen() is local
+            used[id(param)] = now, weakref.ref(local), _version(gradient)
 
     def end_step(self) -> None:
         """Training has reached a new step."""
@@ -195,11 +202,14 @@ class Gradients:
     def to_save(self) -> dict[str, Any] | None:
         """An `Entry` or 0 for each parameter. None if a checkpoint needs no gradient."""
         (new, edited), unreduced = self.changed(), _fsdp2.unreduced(self.sharded)
-        if not (new or edited or unreduced):
+        if not (new or edited or unreduced) and self._reuses is False:
             return None
         # For all of them together, because one rank's part of a single gradient may well be zero.
         zeros = list(map(id, edited)) if are_zero(param.grad for param in edited) else []
         stored = set(map(id, new if zeros else new + edited))
+        if self._reuses is not False:
+            params = itertools.chain(self._other_params(), *map(_params, self.optimizers))
+            zeros = [id(one) for one in params if _is_dense(one.grad) and id(one) not in stored]
         if stored or unreduced:
             return self._entries(stored, set(zeros), unreduced)
         if zeros and zeros != self._zeros[0]:
@@ -237,6 +247,10 @@ class Gradients:
 def _params(optimizer: Any) -> Iterator[Any]:
     groups = getattr(optimizer, "param_groups", ())
     return (one for group in groups for one in group.get("params", ()) if hasattr(one, "grad"))
+
+
+def _is_dense(gradient: Any) -> bool:
+    return gradient is not None and not gradient.is_sparse
 
 
 def _has_memory(param: Any) -> bool:
