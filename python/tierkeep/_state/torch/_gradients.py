@@ -205,7 +205,7 @@ class Gradients:
         if not (new or edited or unreduced) and self._reuses is False:
             return None
         # For all of them together, because one rank's part of a single gradient may well be zero.
-        zeros = list(map(id, edited)) if are_zero(param.grad for param in edited) else []
+        zeros = list(map(id, edited)) if edited and are_zero(one.grad for one in edited) else []
         stored = set(map(id, new if zeros else new + edited))
         if self._reuses is not False:
             params = itertools.chain(self._other_params(), *map(_params, self.optimizers))
