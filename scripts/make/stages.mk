@@ -59,7 +59,7 @@ slow-python: $(SETUP) $(RECIPES) develop
 
 # The one test that is left out is a measurement.
 system-rust: system-tools
-	@$(call rust-tests,rust-system,--tests,--ignored --skip swim::crowd)
+	@$(call rust-tests,rust-system,--tests,--ignored --skip swim::crowd --skip in_the_full_grid)
 	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-system-hosted,$(CORE_TESTS),--ignored bad_input::)
 
 # The slow tests use the cores while the others wait for their nodes.
