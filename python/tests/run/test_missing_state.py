@@ -185,6 +185,24 @@ def test_scheduler_that_steps_after_the_first_save_is_missed_then(run, caplog):
     assert "step 4 lacks the scheduler `schedule`" in warning
 
 
+class Rows:
+    state_dict = load_state_dict = __iter__ = None
+
+    def __init__(self, batch_size):
+        self.batch_size = batch_size
+
+
+def test_new_loader_at_the_address_of_a_freed_one_has_not_moved(run, caplog):
+    loaders = [Rows(1) for _ in range(30)]
+    addresses = set(map(id, loaders))
+    with tierkeep.Checkpointer(run) as ckpt:
+        loaders.clear()
+        many = [Rows(2) for _ in range(3000)]
+        loaders += (one for one in many if id(one) in addresses)
+        ckpt.save(1, {"x": 1})
+    assert loaders and not warnings(caplog)
+
+
 def test_second_run_for_the_best_weights_has_no_warning(run: Path, caplog: Log) -> None:
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.Adam(model.parameters())

@@ -76,6 +76,9 @@ class MissingState(Check):
             return
         found = _variables.training_objects()
         self._positions = {_identity(n, kind, v): _position(kind, v) for n, kind, v in found}
+        for name, kind, value in found:  # A new object may get the id of one that was freed.
+            with contextlib.suppress(TypeError):  # Generators have no weak references.
+                weakref.finalize(value, self._positions.pop, _identity(name, kind, value), None)
         self._first_step, self._again_at = step, None
         self.contents = None if state is None else _Contents(state)
         # Otherwise the script has yet to create its model, which draws random numbers too.
