@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from tierkeep._base.settings._checks import numbers, words
+from tierkeep._run._all_save import AllSave
 from tierkeep._run._capacity import CapacityCheck
 from tierkeep._run._left_step import is_mark, stop_tag
 from tierkeep._run._restorer import Restorer
@@ -42,7 +43,7 @@ class Saver:
         self.guarded = Guarded(session)
         self.second_saves = SecondSaves(session, restorer)
         self.capacity = CapacityCheck(session)
-        self._skips = Skips(session)
+        self._skips, self._all_save = Skips(session), AllSave(session)
         self._has_stall_begun = False
         #: The step of the last call of `save`, even if that failed.
         self.attempted_step: int | None = None
@@ -66,6 +67,8 @@ class Saver:
         self._restorer.begin_if_new()
         self._skips.before_save(number)
         self._wait_for_device(state)
+        if number != self.saves.resumed_step:  # A single rank may add a tag to that.
+            self._all_save.begin(number)
 
         metadata = (numbers(metrics), [*words("tags", tags), *own_tags])
         may_skip = self._policy.busy == "skip" if self._policy.busy else is_scheduled

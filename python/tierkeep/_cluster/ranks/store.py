@@ -71,8 +71,12 @@ class _TorchStore:
         self._store.delete_key(key)
 
     def put_if_absent(self, key: str, text: str) -> str:
-        first: str = self._store.compare_set(key, "", text).decode()
-        return first
+        return self.replace(key, "", text)
+
+    def replace(self, key: str, old: str, new: str) -> str:
+        """Returns the text that the key has afterwards. `old` is empty for a missing key."""
+        text: str = self._store.compare_set(key, old, new).decode()
+        return text
 
     def get_all(self, keys: list[str]) -> list[str]:
         return [text.decode() for text in self._store.multi_get(keys)]
@@ -82,6 +86,10 @@ class _TorchStore:
 
     def count(self, key: str) -> int:
         return int(self._store.add(key, 0))
+
+
+class NetworkStore(_TorchStore):
+    """torch's usual store. It needs no file server, and is fast enough for a request per step."""
 
 
 class _ForeignStore(_TorchStore):
@@ -158,7 +166,16 @@ def torch_store(dist: Any) -> _TorchStore:
         inner = inner.underlying_store
     if not isinstance(inner, dist.TCPStore | dist.FileStore):
         return _ForeignStore(store, None)
-    return _TorchStore(store, getattr(inner, "host", os.environ.get("MASTER_ADDR")))
+    kind = NetworkStore if isinstance(inner, dist.TCPStore) else _TorchStore
+    return kind(store, getattr(inner, "host", os.environ.get("MASTER_ADDR")))
+
+
+def collectives() -> int:
+    """How many collectives torch's default group has begun; 0 if its backend does not count."""
+    try:
+        return int(distributed().group.WORLD._get_sequence_number_for_group())
+    except (AttributeError, RuntimeError):
+        return 0
 
 
 def distributed() -> Any:

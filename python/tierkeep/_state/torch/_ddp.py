@@ -54,6 +54,11 @@ def wrappers() -> list[Any]:
     return [one for one in gc.get_objects() if issubclass(type(one), kind)]
 
 
+def exists() -> bool:
+    """Whether this process has a wrapper over all ranks. It takes as long as `wrappers`."""
+    return any(map(_spans_all_ranks, wrappers()))
+
+
 def is_unsynced(wrapper: Any) -> bool:
     """Whether its last forward pass has led to no reduction."""
     return not getattr(wrapper, "require_forward_param_sync", True)
