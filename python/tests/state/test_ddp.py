@@ -134,6 +134,53 @@ def test_overlapped_saves_store_one_copy(run):
 
 
 @pytest.mark.slow
+def test_job_fails_if_a_rank_has_left_out_a_save_but_not_if_it_is_late(run):
+    script = """
+        import pytest
+        from tierkeep._run import _all_save
+        job = Job()
+        _store_once._WAIT_SECONDS = 0.01
+        with tierkeep.Checkpointer(run, slots=4) as ckpt:
+            ckpt.restore(job.state)
+            job.train(1)
+            _all_save._WRITE_SECONDS = 0
+            store = dist.distributed_c10d._get_default_store()
+            if rank == 1:
+                store.wait(["saved"])
+            ckpt.save(1, job.state), ckpt.save(2, job.state)
+            store.set("saved", "yes"), store.get("saved")
+            job.train(3)
+            if rank == 0:
+                ckpt.save(3, job.state)
+            job.train(4)
+            if rank == 0:
+                with pytest.raises(tierkeep.InvalidError, match=r"step 3, but rank 1 .*ranks="):
+                    ckpt.save(4, job.state)
+            dist.barrier()
+            os._exit(0)
+    """
+    on_ranks(2, script, run)
+
+
+@pytest.mark.slow
+def test_loop_stops_on_all_ranks_at_the_step_after_one_was_signalled(run):
+    script = """
+        import signal
+        from tierkeep._run import _stop_line
+        _stop_line._SECONDS_MAX = 1e-9  # All steps count as slow.
+        job, ckpt = Job(), tierkeep.Checkpointer(run, every=1000)
+        with contextlib.suppress(SystemExit):
+            for step in ckpt.loop(job.state, 1000):
+                if step == 20 and rank == 1:
+                    signal.raise_signal(signal.SIGTERM)
+                job.train(step)
+        dist.barrier()
+        print(*(int(seal.parts[-3]) for seal in run.glob("*/*/CHECKPOINT.json")))
+    """
+    assert max(map(int, on_ranks(2, script, run).split())) in (20, 21)
+
+
+@pytest.mark.slow
 def test_no_rank_waits_for_one_that_has_stopped_comparing(run):
     script = """
         import tierkeep._cluster.ranks.group as waits
@@ -149,8 +196,8 @@ def test_no_rank_waits_for_one_that_has_stopped_comparing(run):
                 ckpt.restore(job.state)
                 _store_once._WAIT_SECONDS = 0.01 if rank == alone else 100
                 waits.until = never_in_vain
+                job.train(1)
                 for step in (1, 2, 3):
-                    job.train(step)
                     if rank == alone or step == 3:
                         ckpt.save(step, job.state)
                 waits.until = until

@@ -222,13 +222,16 @@ class Schedule:
             return False
         handle = self._session.handle
         step = self._restorer.newest_step
+        stops = self._agreement.stops_at_once(step, is_asked=asked)
+        asked &= stops is None  # The core's plans then only keep the host near its device.
         if self._policy.auto:
             own = handle.auto_stop_requested(step, asked)
         else:
             if self._session.world_size > 1:
                 self._wait_before_plan(step)
             own = handle.stop_requested_soon(step, asked)
-        stops = self._agreement.stops(step, own, is_unsure=handle.misses_plans())
+        if stops is None:
+            stops = self._agreement.stops(step, own, is_unsure=handle.misses_plans())
         if stops:
             _supervisor.report_stop()
         return stops
