@@ -19,7 +19,10 @@ impl Persister {
         if self.is_fenced() || self.is_stored_without_lost_node() {
             return false;
         }
-        let peers = self.peers.as_ref().filter(|peers| !peers.lacks_nodes());
+        // The leader's agent may have ended before its news of the replicas got here.
+        let needs_no_news = self.decisions().topology.misses_news()
+            && self.sealed() >= self.shards.lock().shards.keys().next_back().copied();
+        let peers = self.peers.as_ref().filter(|peers| !needs_no_news && !peers.lacks_nodes());
         let waits = |shard: &Shard| {
             let for_peers = peers.is_some()
                 && shard.save.is_due(Level::Peer)

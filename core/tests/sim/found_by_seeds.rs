@@ -698,6 +698,37 @@ fn restart_of_an_agent_during_the_first_step_costs_no_later_replicas() {
     });
 }
 
+/// The leader tries the kept step twice before the other ranks have seen the first failure.
+#[test]
+fn full_disk_of_the_leader_holds_up_no_save_of_other_ranks() {
+    seeds::check(1, 1, |cluster, seed| {
+        let plain = Setup { replicas: 0, keep: Keep::Multiples, ..plain_setup(3) };
+        let mut trial = start(cluster, seed, Setup { is_ram_tight: true, ..plain })?;
+        disk::set_health(0, disk::Health::Full);
+        cluster.state().weather.delay_ms = 20;
+        assert!(trial.run.next_step().is_multiple_of(KEEP_EVERY));
+        for _ in 0..4 {
+            assert!(trial.run.save(Level::Staged)?);
+        }
+        Ok(())
+    });
+}
+
+/// A node misses the leader's last news, and asks again only after the leader's agent has freed the run.
+#[test]
+fn job_closes_although_a_node_has_missed_the_news_of_the_last_step() {
+    seeds::check(1, 12, |cluster, seed| {
+        let setup = Setup { idle: Duration::from_secs(4), ..plain_setup(4) };
+        let mut trial = start(cluster, seed, setup)?;
+        let _saving = trial.run.begin_save(Level::Staged, SAVE_WITHIN);
+        os::sleep(Duration::from_micros(os::below(8000) as u64));
+        cluster.state().weather.one_way = Some((0, 3));
+        os::sleep(Duration::from_secs(1));
+        trial.clear_faults();
+        trial.run.close()
+    });
+}
+
 /// A thread of the old leader still waits for a frozen node, and the new rank on its node needs its slots.
 #[test]
 fn start_gets_the_memory_of_a_leader_that_still_sends_to_a_frozen_node() {

@@ -80,6 +80,8 @@ pub(crate) struct DecisionFeed {
     ranks: Mutex<Vec<Weak<Notifier>>>,
     /// Locked while the feed is being started. True: the copy has all earlier decisions.
     begun: Mutex<bool>,
+    /// The last request for changes has failed.
+    is_broken: AtomicBool,
 }
 
 impl RemoteDecisions {
@@ -104,6 +106,7 @@ impl RemoteDecisions {
                 clock: clock.clone(),
                 ranks,
                 begun,
+                is_broken: AtomicBool::new(false),
             }
         };
         let line = peers.cluster.line(&peers.location, node, attempt, begin);
@@ -161,6 +164,10 @@ impl RemoteDecisions {
         }
         let why = format!("the agent of rank 0 on {} does not answer", self.line.node);
         self.get(name).map(Some).ok_or_else(|| Error::unavailable(why))
+    }
+
+    pub(super) fn is_feed_broken(&self) -> bool {
+        self.line.is_broken.load(Ordering::Acquire)
     }
 
     pub(super) fn is_silent(&self) -> bool {
@@ -254,6 +261,7 @@ impl DecisionFeed {
             // The thread ends after the last rank of this node has dropped the feed.
             while let Some(line) = listening.upgrade() {
                 let received = line.listen(&mut known, NEWS_WAIT);
+                line.is_broken.store(received.is_err(), Ordering::Release);
                 if let Err(e) = &received {
                     tracing::debug!(
                         "could not receive checkpoint status updates from {}: {}",

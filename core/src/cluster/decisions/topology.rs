@@ -22,6 +22,11 @@ impl Topology {
         remote.ask_for(&Topic::Stop.name()).is_ok() && !remote.is_silent()
     }
 
+    /// Whether another node keeps the decisions, and no news of them arrives. Asks nobody.
+    pub(crate) fn misses_news(&self) -> bool {
+        matches!(&self.store.at, Backend::Home(remote) if remote.is_feed_broken())
+    }
+
     /// In a shared directory: records that some rank does not share the leader's RAM.
     pub(crate) fn record_several_nodes(&self) -> Result<()> {
         self.store.record(&Topic::SeveralNodes.name(), COMPLETE).map(drop)

@@ -16,6 +16,8 @@ use crate::{
     util::notify::locked,
 };
 
+const REFUSALS_MAX: u32 = 2;
+
 /// What the lane knows while the disk is full.
 #[derive(Debug, Default)]
 pub(super) struct FullDisk {
@@ -48,7 +50,8 @@ impl DiskLane {
         let now = self.context.clock.monotonic();
         let full = &mut locked(&self.state).full;
         let since = *full.since.get_or_insert(now);
-        full.refusals < 2 && now.saturating_sub(since) < self.context.config.slot_wait / 2
+        full.refusals < REFUSALS_MAX
+            && now.saturating_sub(since) < self.context.config.slot_wait / 2
     }
 
     /// For the leader, in place of choosing a newer step. False if no kept step waits for room.
@@ -106,7 +109,12 @@ impl DiskLane {
     }
 
     fn fail_without_round(&self, step: u64, why: &str) {
-        let cause = locked(&self.state).full.cause.clone();
+        let cause = {
+            // The leader has tried the kept step again, maybe too fast for this rank to see it.
+            let full = &mut locked(&self.state).full;
+            full.refusals = full.refusals.max(REFUSALS_MAX);
+            full.cause.clone()
+        };
         self.context.apply_marks(step);
         self.fail_save(step, cause.as_deref().unwrap_or(why));
         self.context.apply(Event::Failed(Level::Disk, step));
