@@ -124,7 +124,11 @@ impl DiskLane {
             gone.retain(|key, reason| *reason != Reason::Best || best.contains(key));
         }
         let tiers = [Some(&*context.disk), context.sources.bucket.as_deref()];
-        for key in self.vanished_multiples(tiers.iter().flatten().copied()).unwrap_or_default() {
+        let vanished = self.vanished_multiples(tiers.iter().flatten().copied()).inspect_err(|e| {
+            let text = format!("could not check that the kept steps still exist: {}", e.chain());
+            context.event_log.warn("not_kept", None, text);
+        });
+        for key in vanished.unwrap_or_default() {
             gone.entry(key).or_insert(Reason::Multiple);
         }
         let lacks = |tier: &dyn Tier, key| TierListing::of(tier, key).is_ok_and(|it| !it.sealed);
