@@ -123,6 +123,11 @@ impl DiskReplicas {
         locked(&self.runs).values().any(|run| run.repair.is_rescuing())
     }
 
+    /// The job is ending, so its rescue need not wait for a node to come back.
+    pub(crate) fn expedite(&self) {
+        locked(&self.runs).values().for_each(|run| run.repair.end_grace());
+    }
+
     /// The runs that this node knows.
     pub(crate) fn locations(&self) -> Vec<RunLocation> {
         locked(&self.runs).values().map(|run| run.location().clone()).collect()

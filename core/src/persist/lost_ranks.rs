@@ -112,8 +112,11 @@ impl Persister {
             return Ok(());
         };
         let step = key.step.0;
+        let is_waiting = is_new || matches!(stage, RescueStage::Due(_));
         if self.disk.sealed() >= Some(step) || (is_new && self.disk.has_seal(&key)?) {
             set(RescueStage::Sealed(step), at_once);
+        } else if is_waiting && context.schedule().expedited >= Some(step) {
+            set(RescueStage::Due(step), at_once); // Somebody waits for it.
         } else if is_new {
             set(RescueStage::Due(step), at_once.later(FOLDER_PAUSE, context.clock.monotonic()));
         }

@@ -14,7 +14,7 @@ use crate::{persist::RescueStage, util::clock::Clock};
 const LOOK: Duration = Duration::from_millis(50);
 /// The report of a rank that has saved just before the failure arrives within this time.
 const LAST_REPORT: Duration = Duration::from_secs(1);
-/// The agents need about 15 s to notice a lost node, and to begin writing its shards.
+/// The agents of a large job need about 15 s to notice a lost node.
 const IDLE: Duration = Duration::from_secs(25);
 /// While a copy is open, the slow shard may be that of another node, whose progress does not show here.
 const IDLE_WHILE_COPYING: Duration = Duration::from_secs(120);
@@ -72,6 +72,7 @@ impl AgentServer {
                 steps.push(last);
             }
             flush(&ranks);
+            self.node.disk_replicas.expedite();
             if self.node.disk_replicas.is_rescuing() {
                 moved_at = now;
             }

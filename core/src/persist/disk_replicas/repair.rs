@@ -107,6 +107,15 @@ impl Repair {
         locked(&self.0).is_rescuing
     }
 
+    /// The peers that are away count as lost at once.
+    pub(super) fn end_grace(&self) {
+        let state = &mut *locked(&self.0);
+        let long_ago = SystemClock.monotonic().saturating_sub(REPAIR_AFTER);
+        for since in state.away.values_mut().filter(|since| **since > long_ago) {
+            (*since, state.due) = (long_ago, Duration::ZERO);
+        }
+    }
+
     pub(super) fn postpone(&self) {
         let mut state = locked(&self.0);
         (state.is_running, state.due) = (false, SystemClock.monotonic() + PAUSE.min);

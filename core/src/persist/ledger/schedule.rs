@@ -6,7 +6,7 @@ pub(in crate::persist) struct Schedule {
     /// The job stops after this step.
     pub(in crate::persist) last: Option<u64>,
     /// This step goes ahead of the schedule.
-    pub(super) expedited: Option<u64>,
+    pub(in crate::persist) expedited: Option<u64>,
     /// A node of this run is being drained.
     pub(in crate::persist) is_draining: bool,
 }
