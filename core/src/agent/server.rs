@@ -274,9 +274,10 @@ impl AgentServer {
 
     /// Connects this agent with those of other nodes. Only the first call has an effect.
     pub fn meet(&self, network: Arc<dyn Network>) {
-        let is_optional = self.node.cluster.optional_replicas.are_optional();
+        let has_one_job =
+            self.node.job.is_some() || self.node.cluster.optional_replicas.are_optional();
         let add_detour = |network| detour::add(&self.peer_service, network);
-        self.node.network.get_or_init(|| if is_optional { add_detour(network) } else { network });
+        self.node.network.get_or_init(|| if has_one_job { add_detour(network) } else { network });
     }
 
     /// The agent's settings.

@@ -1,5 +1,5 @@
-//! The network of a job's default agents. If it is split, as by a firewall, their requests go through the
-//! run's shared folder (`cluster::mailbox`), which is all that the job would need without agents.
+//! The network of a job's own agents. If it is split, as by a firewall, their requests go through the
+//! run's shared folder or its bucket (`cluster::mailbox`), which is all that a job without agents needs.
 //!
 //! The leader's agent keeps the decisions either way. So the nodes need not agree on when a split begins or
 //! ends, and each request may take another way than the one before.
@@ -9,10 +9,10 @@
 //! - The network counts as split only while some node answers through the folder and not through the
 //!   network. A node that answers neither way is lost.
 //! - No shard goes through the mailbox, so a job has no new replicas during a split.
+//! - Requests to a bucket cost money, so an agent looks there only while it misses a node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering},
@@ -63,18 +63,21 @@ impl Detour {
         Self { network, mailbox, suspects, is_split, last_request }
     }
 
-    /// Passes the requests in the mailbox at `dir` to `answer`, each on a thread of its own. Returns the time
+    /// Passes the requests in `mailbox` to `answer`, each on a thread of its own. Returns the time
     /// until the next call.
     pub(crate) fn serve(
         &self,
-        dir: PathBuf,
+        mailbox: Mailbox,
         answer: impl Fn(wire::Request) -> wire::Reply + Clone + Send + 'static,
     ) -> Duration {
         let mailbox = {
             let mut current = locked(&self.mailbox);
-            current.take_if(|mailbox| mailbox.dir != dir);
-            current.get_or_insert_with(|| Arc::new(Mailbox::new(dir))).clone()
+            current.take_if(|current| current.dir != mailbox.dir);
+            current.get_or_insert_with(|| Arc::new(mailbox)).clone()
         };
+        if mailbox.is_in_bucket() && locked(&self.suspects).is_empty() {
+            return ROUND;
+        }
         let now = SystemClock.monotonic();
         for (id, request) in mailbox.requests(&self.me()).into_iter().filter(|it| fits(&it.1)) {
             *locked(&self.last_request) = Some(now);
@@ -165,7 +168,9 @@ impl Network for Detour {
     }
 
     fn may_be_cut_off(&self, node: &str) -> bool {
-        locked(&self.suspects).get(node).is_none_or(Duration::is_zero)
+        // Without a shared folder, a stuck rank must not delay the restart by waiting for the check.
+        let has_folder = locked(&self.mailbox).as_ref().is_some_and(|it| !it.is_in_bucket());
+        has_folder && locked(&self.suspects).get(node).is_none_or(Duration::is_zero)
     }
 
     fn push(&self, to: &str, ticket: &Ticket, from: &dyn Source, all: &Chunks<'_>) -> Result<()> {

@@ -1,4 +1,4 @@
-//! Requests between agents as files in a shared folder: `<id>.to.<node>`, answered by `<id>.reply`.
+//! Requests between agents as files in a folder or bucket: `<id>.to.<node>`, answered by `<id>.reply`.
 //!
 //! # Invariants
 //!
@@ -11,6 +11,7 @@ use std::{
     io::{self, Read as _},
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -21,6 +22,7 @@ use super::SMALL_BYTES;
 use crate::{
     error::{Context, Error, Result},
     ids::{AttemptRef, Id},
+    tier::{Tier, read_record},
     util::{
         clock::{Clock, Deadline, SystemClock},
         file_server::WatchedDisk,
@@ -35,18 +37,28 @@ pub(super) const POLL: Duration = Duration::from_millis(10);
 /// The requests of one attempt.
 #[derive(Debug)]
 pub(crate) struct Mailbox {
-    pub(super) dir: PathBuf,
-    disk: WatchedDisk,
+    pub(super) dir: String,
+    place: Place,
+}
+
+#[derive(Debug)]
+enum Place {
+    Folder(PathBuf, WatchedDisk),
+    Bucket(Arc<dyn Tier>),
 }
 
 impl Mailbox {
-    /// The next start deletes the claims of `attempt`, and this directory with them.
-    pub(crate) fn dir(home: &Path, attempt: &AttemptRef) -> PathBuf {
-        home.join("_claims").join(attempt.dir()).join("requests")
+    /// In `bucket`, or else in the folder `home`. There, the next start deletes the claims of `attempt`, and
+    /// this directory with them.
+    pub(crate) fn new(home: &Path, bucket: Option<Arc<dyn Tier>>, attempt: &AttemptRef) -> Self {
+        let dir = format!("_claims/{}/requests", attempt.dir());
+        let folder = || Place::Folder(home.join(&dir), WatchedDisk::default());
+        let place = bucket.map_or_else(folder, Place::Bucket);
+        Self { dir, place }
     }
 
-    pub(super) fn new(dir: PathBuf) -> Self {
-        Self { dir, disk: WatchedDisk::default() }
+    pub(super) fn is_in_bucket(&self) -> bool {
+        matches!(self.place, Place::Bucket(_))
     }
 
     /// Sends a request, and waits for its reply.
@@ -69,7 +81,10 @@ impl Mailbox {
                 return Ok(reply);
             }
         }
-        let _ = self.disk.call(&self.dir.join(sent), remove);
+        match &self.place {
+            Place::Folder(dir, disk) => _ = disk.call(&dir.join(sent), remove),
+            Place::Bucket(bucket) => _ = bucket.delete(&format!("{}/{sent}", self.dir)),
+        }
         Err(silent())
     }
 
@@ -85,8 +100,14 @@ impl Mailbox {
 
     fn put(&self, name: &str, message: &impl Message) -> Result<()> {
         let bytes = message.encode_to_vec();
-        let path = self.dir.join(name);
-        let put = self.disk.call(&self.dir, move |dir| {
+        let (dir, disk) = match &self.place {
+            Place::Folder(dir, disk) => (dir, disk),
+            Place::Bucket(bucket) => {
+                return bucket.create(&format!("{}/{name}", self.dir), &bytes).map(drop);
+            }
+        };
+        let path = dir.join(name);
+        let put = disk.call(dir, move |dir| {
             let _ = fs::create_dir(dir); // If it is missing, the write fails.
             publish_unsynced(&path, &bytes)
         })?;
@@ -99,17 +120,31 @@ impl Mailbox {
         &self,
         is_wanted: impl Fn(&str) -> bool + Send + 'static,
     ) -> Vec<(String, M)> {
-        let take = move |entry: &fs::DirEntry| {
-            let name = entry.file_name().into_string().ok().filter(|name| is_wanted(name))?;
-            let id = Id::parse(name.split('.').next()?)?;
-            let bytes = read(&entry.path()).ok()?;
-            remove(&entry.path()).ok()?;
-            Some((id.to_string(), M::decode(&*bytes).ok()?))
+        let take = move |name: String, read_and_delete: &dyn Fn(&str) -> Option<Vec<u8>>| {
+            let id = Id::parse(name.split('.').next().filter(|_| is_wanted(&name))?)?;
+            Some((id.to_string(), M::decode(&*read_and_delete(&name)?).ok()?))
         };
-        let taken = self.disk.call(&self.dir, move |dir| {
-            Ok(entries(dir, true).at("list", dir)?.iter().filter_map(take).collect())
-        });
-        taken.ok().flatten().unwrap_or_default()
+        match &self.place {
+            Place::Folder(dir, disk) => {
+                let taken = disk.call(dir, move |dir| {
+                    let get = |name: &str| {
+                        read(&dir.join(name)).ok().filter(|_| remove(&dir.join(name)).is_ok())
+                    };
+                    let names = entries(dir, true).at("list", dir)?.into_iter();
+                    let names = names.filter_map(|entry| entry.file_name().into_string().ok());
+                    Ok(names.filter_map(|name| take(name, &get)).collect())
+                });
+                taken.ok().flatten().unwrap_or_default()
+            }
+            Place::Bucket(bucket) => {
+                let get = |name: &str| {
+                    let name = format!("{}/{name}", self.dir);
+                    read_record(&**bucket, &name).ok().filter(|_| bucket.delete(&name).is_ok())
+                };
+                let listed = bucket.list(&self.dir).unwrap_or_default();
+                listed.into_iter().filter_map(|entry| take(entry.name, &get)).collect()
+            }
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 """A job on several nodes that starts its own agents."""
 
+import itertools
 import os
 import re
 import signal
@@ -255,6 +256,22 @@ def test_firewall_between_nodes_is_reported_on_all_ranks(lab, protocol):
     Job(nodes, TIERKEEP_JOB_PORTS="9180").refuses(words, lab.run)
     assert_nothing_is_left(nodes)
     started(nodes, TIERKEEP_JOB_PORTS="9181-9182").kill()
+
+
+def test_steps_reach_the_bucket_while_a_firewall_separates_running_agents(lab):
+    nodes = lab.nodes[:2]
+    with store(lab) as keys:
+        url, options = f"s3://{BUCKET}/gpt", {"storage_options": dict(keys)}
+        job = Job(nodes, TIERKEEP_JOB_PORTS="9180")
+        assert job.restore(url, **options) == 0
+        job.save(1, "object")
+        for node, protocol in itertools.product(nodes, ["tcp", "udp"]):
+            node.run("ip", "rule", "add", "ipproto", protocol, "dport", "9180", "prohibit")
+        job.save(2, "object")
+        job.close()
+        job = Job(lab.nodes[2:])
+        assert job.restore(url, **options) == 2
+        job.kill()
 
 
 def test_the_agents_use_the_jobs_interface_although_no_host_name_resolves(lab):

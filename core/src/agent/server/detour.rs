@@ -1,4 +1,4 @@
-//! Runs the two loops that a job's default agent needs for its way through the folder (`cluster::detour`).
+//! Runs the two loops that a job's own agent needs for its way around the network (`cluster::detour`).
 
 use std::{
     sync::{Arc, Weak},
@@ -30,7 +30,7 @@ pub(super) fn add(service: &Arc<PeerService>, network: Arc<dyn Network>) -> Arc<
             }
         };
         if let Err(e) = thread::try_spawn("tierkeep-detour", run) {
-            tracing::error!("could not start a thread for requests through the folder: {e}");
+            tracing::error!("could not start a thread for requests around the network: {e}");
         }
     }
     detour
@@ -39,9 +39,13 @@ pub(super) fn add(service: &Arc<PeerService>, network: Arc<dyn Network>) -> Arc<
 fn serve(service: &Arc<PeerService>, detour: &Detour) -> Option<Duration> {
     let ranks = service.node.hosted_ranks();
     let (hosted, (record, _)) = ranks.iter().find_map(|it| Some((it, it.session.running()?)))?;
-    let dir = Mailbox::dir(&hosted.session.storage.config.home(), &record.attempt);
+    let storage = &hosted.session.storage;
+    // Only a job on a shared folder has optional replicas.
+    let has_folder = service.node.cluster.optional_replicas.are_optional();
+    let bucket = if has_folder { None } else { Some(storage.bucket.clone()?) };
+    let mailbox = Mailbox::new(&storage.config.home(), bucket, &record.attempt);
     let service = service.clone();
-    Some(detour.serve(dir, move |request| service.answer(request)))
+    Some(detour.serve(mailbox, move |request| service.answer(request)))
 }
 
 fn check(service: &Arc<PeerService>, detour: &Detour) -> Option<Duration> {

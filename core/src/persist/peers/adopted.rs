@@ -32,8 +32,8 @@ impl PeerLane {
     ) -> Result<(Option<String>, Vec<PeerReceipt>)> {
         if self.peers.network.is_split() {
             return Err(Error::unavailable(
-                "the job's agents cannot reach each other, so it saves without replicas, through the \
-                 shared folder. Check the network and the firewall between its nodes",
+                "the job's agents cannot reach each other, so it saves without replicas, through its \
+                 shared folder or bucket. Check the network and the firewall between its nodes",
             ));
         }
         let mut shards = Vec::new();
