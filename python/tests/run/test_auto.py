@@ -32,7 +32,7 @@ def test_auto_keeps_multiples_and_best_steps_and_logs_its_choice(run, caplog):
         for step in range(1, 211):
             ckpt.step(step, STATE, metrics={"loss": losses.get(step)})
     assert on_disk(run) == [66, 70, 140, 210] and ckpt.counters()["disk_sealed"] <= 7
-    # The line is repeated if the measured cost of a save changes the interval.
+    # The line is repeated if a later measurement changes an interval.
     line, *_ = [text for text in caplog.messages if "saving to RAM every" in text]
     assert "limited by disk_bytes_per_day_max" in line and "because a save costs" in line
     [warning] = [text for text in caplog.messages if "% of the training time" in text]
