@@ -146,9 +146,8 @@ impl<'a> Permissions<'a> {
         }
     }
 
-    /// Who may enter this directory. Only that limits the copies of the steps and models in it, because
-    /// safetensors and `mkstemp` give files a private mode that no user has chosen.
-    pub(super) fn directory(&mut self, name: &str) -> Access {
+    /// Who may enter this directory.
+    fn directory(&mut self, name: &str) -> Access {
         if let Some(known) = self.directories.get(name) {
             return *known;
         }

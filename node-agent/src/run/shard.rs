@@ -55,11 +55,11 @@ impl Index {
         self.entries.values().map(Entry::bytes).fold(0, u64::saturating_add)
     }
 
-    /// Who may reach all its content.
+    /// Who may read all its content.
     fn access(&self, folder: &Path) -> Access {
         let mut permissions = Permissions::of(folder);
         let files = self.entries.iter().filter(|(_, entry)| entry.bytes() > 0);
-        files.map(|(name, _)| permissions.directory(parent(name))).min().unwrap_or_default()
+        files.map(|(name, entry)| permissions.access(name, entry)).min().unwrap_or_default()
     }
 
     /// Fails if writing the entries could touch anything outside the step, by name or through a link.

@@ -156,9 +156,6 @@ def test_each_copy_has_the_readers_of_its_file(out, tmp_path, request, has_agent
     tierkeep("restore", run, "--to", f"file://{copies}/bucket/moved")
 
     assert (copies / "restored/best/model.safetensors").stat().st_mode & 0o777 == 0o600
-    shutil.rmtree(copies / "restored/best")
-    for name in weights:  # In the run, only their folders limit their readers.
-        (out / name).chmod(0o644)
     files = [path for path in copies.rglob("*") if path.is_file()]
     for name in names:
         found = [path for path in files if (out / name).read_bytes() in path.read_bytes()]

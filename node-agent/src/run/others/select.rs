@@ -26,7 +26,6 @@ use super::{
 };
 use crate::{
     run::{
-        formats::is_dcp,
         handshake::is_handshake_file,
         layout::{self, Folder},
         listing::{Entry, Listing, OWN, base_name, created_ns, is_below, modified_ns, parent},
@@ -126,13 +125,6 @@ impl Scope {
             name = parent(name);
         }
         None
-    }
-
-    pub(super) fn is_in_step_or_model(&self, name: &str) -> bool {
-        name.split('/').any(is_model)
-            || is_dcp(name)
-            || self.step_around(name).is_some()
-            || self.output.as_ref().is_some_and(|output| output.keeps(name))
     }
 
     pub(super) fn has_written(&self, name: &str) -> bool {

@@ -328,10 +328,7 @@ impl Recorder {
         let mut inspector = Inspector::of(folder);
         let mut truncated = Vec::new();
         for (name, entry) in units.iter().flat_map(|(_, unit)| unit) {
-            let mut access = permissions.access(name, entry);
-            if access != Access::All && *entry != Entry::Dir && scope.is_in_step_or_model(name) {
-                access = permissions.directory(parent(name));
-            }
+            let access = permissions.access(name, entry);
             match last.files.get(name) {
                 Some(old) if old.entry == *entry && old.access == access => {
                     files.insert(name.clone(), old.clone());
