@@ -438,3 +438,9 @@ def test_argument_of_a_wrong_type_is_named_in_the_error(
 def test_bucket_url_with_one_slash_is_not_treated_as_a_folder() -> None:
     with pytest.raises(tierkeep.errors.InvalidError, match=r"needs two slashes: s3://"):
         tierkeep.Checkpointer("s3:/bucket/gpt")
+
+
+@pytest.mark.parametrize("option", ["init_from", "resume_from"])
+def test_empty_source_is_not_the_working_directory(run, option):
+    with pytest.raises(tierkeep.InvalidError, match=f"{option} is empty"):
+        tierkeep.Checkpointer(run, **{option: ""})

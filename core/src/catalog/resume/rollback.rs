@@ -40,9 +40,12 @@ impl FromStr for Rollback {
         let step = step.filter(|_| !text.starts_with('+') && !text.ends_with(':'));
         let step = step.ok_or("must be a step, or a step and a label, as in 500:again")?;
         let lower = label.to_lowercase();
-        let skip = match lower.split(':').find_map(|part| part.trim().strip_prefix("skip")) {
-            Some(rest) if rest.contains(|c: char| c.is_ascii_digit() || c == '=') => {
-                let steps = rest.strip_prefix('=').and_then(|steps| steps.parse().ok());
+        // Text that is nearly a skip must not pass for a label: the job would train on those batches.
+        let skip = match lower.split_once("skip") {
+            Some((before, rest)) if rest.contains(|c: char| c.is_ascii_digit() || c == '=') => {
+                let is_part = before.trim().is_empty() || before.trim().ends_with(':');
+                let steps = rest.strip_prefix('=').and_then(|it| it.split(':').next());
+                let steps = steps.filter(|_| is_part).and_then(|it| it.trim_end().parse().ok());
                 steps.ok_or("must name the steps to skip as in 500:skip=50")?
             }
             _ => 0,
@@ -176,6 +179,9 @@ mod tests {
     fn requests_differ_by_step_and_label() {
         for wrong in ["", "-1", "+1", "2.5", "2:", ":a", "last", "2:skip5", "2:skip=-1"] {
             assert!(wrong.parse::<Rollback>().is_err(), "{wrong}");
+        }
+        for near in ["2:skip:5", "2:a skip=5", "2:-skip=5", "2:skip=:5"] {
+            assert!(near.parse::<Rollback>().is_err(), "{near}");
         }
         let used = BTreeSet::from(["007", "7:2"].map(String::from));
         for (text, is_used) in [("7", true), ("7:2", true), ("7:3", false), ("8:2", false)] {

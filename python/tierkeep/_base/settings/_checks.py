@@ -83,7 +83,9 @@ def boolean(_: str, value: Any) -> Any:
     return flag(value)
 
 
-def path(_: str, value: str | os.PathLike[str]) -> str:
+def path(name: str, value: str | os.PathLike[str]) -> str:
+    if value == "":  # It would mean the working directory.
+        raise InvalidError(f"{name} is empty: pass a path, or None to leave it out")
     return absolute(os.fsdecode(value))
 
 
