@@ -146,9 +146,11 @@ def test_following_the_export_error_advice_gives_the_trained_model(run, tmp_path
 
 def test_refused_export_uploads_nothing_to_the_hub_and_logs_advice(run, hub, caplog):
     state = {"model": lora()}
-    with tierkeep.Checkpointer(run, publish="hf://org/model") as ckpt:
-        ckpt.restore(state)
-        ckpt.save(1, state)
+    ckpt = tierkeep.Checkpointer(run, publish="hf://org/model")
+    ckpt.restore(state)
+    ckpt.save(1, state)
+    with pytest.raises(tierkeep.UnavailableError):
+        ckpt.close()
     (error,) = [line for line in caplog.messages if "was not sent" in line]
     assert "save_pretrained" in error
     assert "To send it" not in error

@@ -80,14 +80,15 @@ def test_job_publishes_pinned_steps_and_the_last_step_to_the_hub(
     assert torch.equal(sent["weight"], model.weight)
 
 
-def test_hub_rejection_does_not_stop_training(
+def test_hub_rejection_stops_no_training_and_fails_the_close(
     run: Path, hub: Hub, caplog: pytest.LogCaptureFixture
 ) -> None:
     hub.refuses = True
-    with tierkeep.Checkpointer(run, publish="hf://org/model") as ckpt:
-        ckpt.restore({"model": nn.Linear(4, 3)})
-        ckpt.save(1, {"model": nn.Linear(4, 3)})
-    assert any("was not sent to hf://org/model: error: " in line for line in caplog.messages)
+    ckpt = tierkeep.Checkpointer(run, publish="hf://org/model")
+    ckpt.restore({"model": nn.Linear(4, 3)})
+    ckpt.save(1, {"model": nn.Linear(4, 3)})
+    with pytest.raises(tierkeep.UnavailableError, match="was not sent to hf://org/model: error: "):
+        ckpt.close()
     assert ckpt.last_error is None
     # A state without a model has nothing to send, and a Hub that does not answer is not waited for.
     caplog.clear()
@@ -96,7 +97,8 @@ def test_hub_rejection_does_not_stop_training(
         with tierkeep.Checkpointer(run, publish="hf://org/model", fresh=True) as ckpt:
             ckpt.restore(state)
             ckpt.save(1, state)
-            ckpt.close(timeout_s=10 if "model" in state else 60)
+            with pytest.raises(tierkeep.UnavailableError, match="was not sent"):
+                ckpt.close(timeout_s=10 if "model" in state else 60)
     logged = [line for line in caplog.messages if "was not sent" in line]
     assert ["no matching tensor" in logged[0], "the training has ended" in logged[1]] == [
         True,

@@ -206,7 +206,7 @@ class Checkpointer:
         publish: A repository on the Hugging Face Hub, as in `"hf://org/model"`. The lowest rank
             uploads `state["model"]` to this repository, for each step that you `pin` and for the
             last step. `close` waits for the upload of the last step. A failed upload is logged, and
-            does not affect training.
+            training goes on. If the last one fails, `close` raises `UnavailableError`.
 
     Args (ranks):
         rank, world_size: The number of this process, and the number of processes in the job. By

@@ -138,6 +138,9 @@ class Closer:
             if newest is not None and not newest.progress().skipped and not failed:
                 self._publisher.send(newest.step if stop is None else stop)
             self._publisher.close(left())
+            # A stopped job goes on, and publishes at its end.
+            if self._publisher.failure and not (failed or self._schedule.is_stopping):
+                raise UnavailableError(self._publisher.failure)
 
     def check_end(self, *, is_dropped: bool) -> None:
         """Runs the checks that follow the last save."""

@@ -50,6 +50,8 @@ class Schedule:
         self.is_stop_checked = False
         #: Whether `stop_requested` has ended the script's loop.
         self.has_stopped = False
+        #: The same for any loop.
+        self.is_stopping = False
         self._is_asked = False  # `step` has asked for the next save.
         self._has_skipped = False
 
@@ -209,6 +211,7 @@ class Schedule:
         stops = self._ranks_stop()
         self.has_stopped |= stops
         if stops:
+            self.is_stopping = True
             _supervisor.report_stop()
         self._restorer.after_stop.note_check(stops, calls_step=self.step_calls > 0)
         return stops
@@ -233,6 +236,7 @@ class Schedule:
         if stops is None:
             stops = self._agreement.stops(step, own, is_unsure=handle.misses_plans())
         if stops:
+            self.is_stopping = True
             _supervisor.report_stop()
         return stops
 

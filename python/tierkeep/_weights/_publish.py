@@ -3,7 +3,7 @@
 Invariants:
 - The training never waits: each export is a process of its own, with low priority. Only `close`
   waits, and not longer than it was told to.
-- A model that was not sent is logged, with what to do about it. Nothing else fails.
+- A model that was not sent is logged, with what to do about it. Only the last one fails the job.
 """
 
 from __future__ import annotations
@@ -60,6 +60,8 @@ class Publisher:
         self._thread: threading.Thread | None = None
         self._closed = False
         self._notes: set[str] = set()
+        #: The message about the newest model, if that was not sent.
+        self.failure: str | None = None
 
     def look_at(self, state: Any) -> None:
         """Remembers the configuration of the model in `state`."""
@@ -75,9 +77,9 @@ class Publisher:
     def send(self, step: int) -> None:
         """Sends the model of `step`, which is saved, after those before it."""
         with self._changed:
-            if step == self._newest:
+            if step == self._newest and self.failure is None:
                 return
-            self._newest = step
+            self._newest, self.failure = step, None
             self._steps.append(step)
             self._changed.notify()
         if self._thread is None:
@@ -117,25 +119,21 @@ class Publisher:
                     return  # `close` has logged it.
                 self._steps.popleft()
             if code == _REFUSED:  # The same command would fail again. Its hint says what to do.
-                logger.error(
-                    "the model of step %d was not sent to %s: %s", step, self._repository, why
-                )
+                self._report(step, why)
             elif code:
                 self._failed(step, why)
             else:
                 logger.info("sent the model of step %d to %s", step, self._repository)
 
     def _failed(self, step: int, why: str) -> None:
-        logger.error(
-            "the model of step %d was not sent to %s: %s. To send it: "
-            "`tierkeep export %s --step %d --to %s`",
-            step,
-            self._repository,
-            why,
-            shlex.quote(self._runs()[-1]),
-            step,
-            self._repository,
-        )
+        run = shlex.quote(self._runs()[-1])
+        command = f"tierkeep export {run} --step {step} --to {self._repository}"
+        self._report(step, f"{why}. To send it: `{command}`")
+
+    def _report(self, step: int, why: str) -> None:
+        text = f"the model of step {step} was not sent to {self._repository}: {why}"
+        logger.error("%s", text)
+        self.failure = text if step == self._newest else self.failure
 
     def _export(self, step: int) -> tuple[int, str]:
         """Sends a model. Returns the command's exit code, and why it failed."""
