@@ -28,11 +28,13 @@ given = json.loads(os.environ["GIVEN"])
 RUN, TOTAL, OPTIONS, BACK = (given[name] for name in ("run", "total", "options", "back"))
 RANKS = int(os.environ.get("WORLD_SIZE", 1))
 os.chdir(given["folder"])
-torch.manual_seed(0)
+torch.manual_seed(given["seed"] or 0)
 rows = [{"x": torch.tensor(float(n))} for n in range(1, 40 * RANKS + 1)]
 
 def loss_of(weight, step, x):
     print("\\nBATCH", step, *x.tolist(), flush=True)
+    if given["seed"] is not None:
+        print("\\nNOISE", step, torch.rand(()).item(), flush=True)
     if step == given["kill"]:
         os.kill(os.getpid(), signal.SIGKILL)
     return (weight - x.sum()).square().sum()
@@ -114,7 +116,7 @@ class Model(Net):
 args = transformers.TrainingArguments(**dict(
     output_dir=f"{RUN}-out", max_steps=TOTAL, lr_scheduler_type="constant",
     per_device_train_batch_size=2, max_grad_norm=0, use_cpu=True, report_to="none",
-    disable_tqdm=True, ddp_backend="gloo" if RANKS > 1 else None,
+    seed=given["seed"] or 42, disable_tqdm=True, ddp_backend="gloo" if RANKS > 1 else None,
 ) | given["trainer"])
 net, path = Model(), None
 data = {"train_dataset": rows, "eval_dataset": rows[:1]}
@@ -135,13 +137,14 @@ class Start(NamedTuple):
     batches: dict
     weight: float | None
     log: str
+    noise: dict
 
 
-def start(way, how, folder, run, total, *, kill=0, back=None, lr=RATE, **options):
+def start(way, how, folder, run, total, *, kill=0, back=None, lr=RATE, seed=None, **options):
     """`how` is a number of ranks, or "run" for `tierkeep run`."""
     given = {"folder": str(folder), "run": run and str(folder / run), "total": total}
     given |= {name: options.pop(name, {}) for name in ("trainer", "skips_first")}
-    given |= {"kill": kill, "lr": lr, "back": None, "options": {}}
+    given |= {"kill": kill, "lr": lr, "seed": seed, "back": None, "options": {}}
     variables = {"TIERKEEP_EVERY": "4", "TIERKEEP_KEEP_EVERY": "4"}
 
     def fork(link):
@@ -161,10 +164,11 @@ def start(way, how, folder, run, total, *, kill=0, back=None, lr=RATE, **options
     else:
         given |= {"back": back, "options": options}
         code, out, log = processes.ended(fork(""))
-    lines = [line.split() for line in out.splitlines() if line.startswith(("BATCH", "WEIGHT"))]
+    lines = [line.split() for line in out.splitlines() if line.strip()]
     batches = {int(line[1]): [*map(float, line[2:])] for line in lines if line[0] == "BATCH"}
     weight = next((float(line[1]) for line in lines if line[0] == "WEIGHT"), None)
-    return Start(code, batches, weight, log)
+    noise = {int(line[1]): line[2] for line in lines if line[0] == "NOISE"}
+    return Start(code, batches, weight, log, noise)
 
 
 def finished(*arguments, **options):
@@ -284,6 +288,35 @@ def test_branch_has_a_best_model_of_its_own(ram, tmp_path, way, how):
     finished(*job, "branch", 20, trainer=trainer, **branch)
     assert [*tmp_path.glob("branch-out/checkpoint-12*")]
     assert not (tmp_path / "parent-out").exists()
+
+
+@cases(
+    ("loop", 1, "slow"),
+    ("loop", "run", "long"),
+    ("Lightning", 1, "long"),
+    ("Lightning", "run", "long"),
+    ("Accelerate", 1, "long"),
+    ("Trainer", 1, "long"),
+    ("Trainer", "run", "long"),
+)
+def test_branch_draws_other_numbers_only_if_it_has_another_seed(ram, tmp_path, way, how):
+    job, options = (way, how, tmp_path), {"trainer": {"data_seed": 1} if way == "Trainer" else {}}
+    parent = finished(*job, "parent", 12, seed=1, **options)
+    options |= {"resume_from": str(tmp_path / "parent"), "resume_step": 8}
+    same, *others = (finished(*job, f"{seed}", 12, seed=seed, **options) for seed in (1, 2, 3))
+    for step in range(9, 13):
+        assert same.noise[step] == parent.noise[step]
+        assert len({one.noise[step] for one in (parent, *others)}) == 3
+        assert all(one.batches[step] == parent.batches[step] for one in others)
+
+
+@pytest.mark.long
+def test_trainer_applies_an_edited_data_seed_at_a_resume(ram, tmp_path):
+    job = "Trainer", 1, tmp_path
+    plain = finished(*job, None, 24, trainer={"data_seed": 7}).batches
+    finished(*job, "run", EPOCH, trainer={"data_seed": 1})
+    batches = start(*job, "run", 24, trainer={"data_seed": 7}).batches
+    assert batches == {step: plain[step] for step in range(EPOCH + 1, 25)}
 
 
 @pytest.mark.slow

@@ -115,6 +115,8 @@ class Job(Finder):
         self.modes = self._session.trainable.modes
         #: Puts the restored gradients and modes back.
         self.begin_steps = self._restorer.begin_steps
+        #: For an integration that puts the random numbers back by itself: call it after that.
+        self.put_seeds = self._restorer.put_seeds
         #: Without `begins_later`: call it when a restored loader continues within its epoch.
         self.continue_epoch = self._restorer.gradients.continue_epoch
         #: Checks a value of `rollback_to`, and returns the request for `find`.

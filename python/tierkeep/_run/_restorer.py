@@ -43,7 +43,7 @@ from tierkeep._run._session import FENCE_SECONDS, Session
 from tierkeep._run._sources import Sources, is_newest_of_job
 from tierkeep._run.checks import Checks
 from tierkeep._run.checks.base import Check, Facts
-from tierkeep._state import _tree
+from tierkeep._state import _rng, _tree
 from tierkeep._state._paths import Exclude, Include
 from tierkeep._state._script import Script, Values, split_record
 from tierkeep._state.torch import _fsdp1, _late_ddp, _loader_start, _metrics
@@ -181,6 +181,8 @@ class Restorer:
         self.gradients = Gradients(session.changes)
         #: Gives the restored gradients to their parameters.
         self._put_gradients: Callable[[], None] | None = None
+        # The states of the generators that a branch has seeded otherwise than its parent.
+        self._reseeded: dict[str, Any] = {}
         self._metrics: _metrics.Saved = {}
         #: Whether the job will call `begin_steps`. If not, a restore puts everything back at once.
         self.begins_later = False
@@ -311,6 +313,12 @@ class Restorer:
             tuned.load()
             return self.new_settings.restored(tuned.state, recorded, applies=request.apply_changes)
 
+        self._reseeded = {}
+        record = split_record(found.tree)[1] if self.is_parent(found) else None
+        # Ranks may have different seeds, so those of another one show nothing.
+        if record and record.seeds and record.rank == session.rank and not request.read_only:
+            self.script.look(state)
+            self._reseeded = _rng.reseeded(self.script.seeds, record.seeds)
         # This rank's own part comes last, because it has the random number generators.
         parts = [Part(found, state, options)]
         if shared:
@@ -345,7 +353,13 @@ class Restorer:
         self._put_back()
         self.gradients.put_again = None
 
+    def put_seeds(self) -> None:
+        """Gives a branch the script's own seeds, after the parent's generators were put back."""
+        if self._reseeded:
+            _rng.Rng().load_state_dict(_rng.imported_states() | self._reseeded)
+
     def _put_back(self) -> None:
+        self.put_seeds()
         self._session.trainable.modes.put_back()
         _metrics.fill(self.gradients.modules, self._metrics)
         self._metrics = {}

@@ -265,6 +265,22 @@ def checksums() -> dict[str, int]:
     return found
 
 
+def seeds_now() -> dict[str, int]:
+    """`checksums`, and a checksum of torch's seed."""
+    torch = module_if_has("torch", "initial_seed")
+    return checksums() | ({"torch": zlib.crc32(b"%d" % torch.initial_seed())} if torch else {})
+
+
+def reseeded(own: dict[str, int], saved: dict[str, int]) -> dict[str, Any]:
+    """The states of the global generators that this script has seeded otherwise than the one that
+    saved. Both arguments are from `seeds_now`. Call it before a restore.
+    """
+    of_torch = ("torch", *GPU_KINDS, *(f"{kind}_device" for kind in GPU_KINDS))
+    keys = {"random": ("python",), "numpy.random": ("numpy",), "torch": of_torch}
+    changed = {key for name in own if own[name] != saved.get(name, own[name]) for key in keys[name]}
+    return {key: state for key, state in Rng().state_dict().items() if key in changed}
+
+
 def positions(seeds: dict[str, int]) -> dict[str, tuple[int, int]]:
     """Checksums of the seed and of the present state of each global generator. `seeds` are the
     `checksums` from before the training.

@@ -33,7 +33,7 @@ from tierkeep._base import _advice
 from tierkeep._base._advice import some
 from tierkeep._state import _gaps, _jax, _markers, _tree, _types
 from tierkeep._state._paths import Keys, place
-from tierkeep._state._rng import Rng, checksums, separate
+from tierkeep._state._rng import Rng, seeds_now, separate
 from tierkeep._state.models._models import Models
 from tierkeep._state.torch import _data_position, _tensors, _wrappers
 from tierkeep._state.torch._addresses import Options
@@ -97,7 +97,7 @@ class Record(NamedTuple):
     requires_grad: list[str]
     #: Pairs of paths that had the same container.
     aliases: list[list[str]]
-    #: The rank that saved, and `_rng.checksums` from before its restore.
+    #: The rank that saved, and `_rng.seeds_now` from before its restore.
     rank: int | None = None
     seeds: dict[str, int] | None = None
     #: The checksum of `loose_tensors`, from before the restore.
@@ -237,7 +237,7 @@ class Script:
         self._values: Values = {}
         # Those of optimizers and schedulers, which replace the same paths in `_values`.
         self._settings: Values = {}
-        #: `_rng.checksums` from before the first restore.
+        #: `_rng.seeds_now` from before the first restore.
         self.seeds: dict[str, int] = {}
         self._forms: int | None = None
         self._params, self._models = _Params(), Models()
@@ -297,7 +297,7 @@ class Script:
         """
         if not self._has_begun:
             self._before = self._values = plain_values(state)
-            self.seeds, self._forms = checksums(), loose_tensors(state)[0]
+            self.seeds, self._forms = seeds_now(), loose_tensors(state)[0]
             self._options, self._devices = Options(state), param_devices(state)
             self._models.find(state)
 

@@ -216,6 +216,7 @@ class Start:
             _epoch_start.repeat(trainer, self._loaded_attributes, base)
         rest.loaders.put_back(rest.at_epoch_start)
         Rng().load_state_dict(self._rng)
+        self.job.put_seeds()
         self._rng, rest.at_epoch_start = None, False
 
     def around_train_start(self, call_hooks: Callable[[], None]) -> None:

@@ -110,7 +110,8 @@ class Training:
         skipped += [*self._reference.skipped, *(_INTERNAL if found is None else ())]
         order = self.held.rest["order"].state_dict()
         self.held.fill(found, start.how, skipped)
-        if start.job.facts.goes_back or start.job.facts.parent:  # The script may have a new seed.
+        facts = start.job.facts
+        if facts.goes_back or facts.parent or start.trainer.args.data_seed is not None:
             self.held.rest["order"].load_state_dict(order)
         self._reference.after_restore()
         self._resumes = found is not None
@@ -177,6 +178,7 @@ class Training:
 
     def _put_numbers_back(self) -> None:
         self._rng.put_back()
+        self._start.job.put_seeds()
         self._resumes = False
 
     def _after_epoch_end(self, callbacks: Callable[..., Any], *args: Any, **more: Any) -> Any:
