@@ -637,3 +637,13 @@ def test_several_processes_commit_their_shards_as_one_step(root: Path) -> None:
         assert all(code == 0 for code, *_ in results), results
         assert [out.splitlines()[-1] for _, out, _ in results] == [expected] * world
     assert pinned(root / "tierkeep/default") == {5, 6}
+
+
+@pytest.mark.parametrize("package", ["orbax.checkpoint", "orbax.checkpoint.v0"])
+def test_recorded_class_of_orbax_is_known_after_its_module_has_moved(package):
+    from tierkeep._attached.orbax import items, v0
+
+    old = f"{package}._src.handlers.json_checkpoint_handler:JsonSaveArgs"
+    public = "orbax.checkpoint.args:JsonSave"
+    assert items.public_name(old) == v0.name_of(ocp.args.JsonSave) == public
+    assert items.public_name("script:JsonSaveArgs") == "script:JsonSaveArgs"

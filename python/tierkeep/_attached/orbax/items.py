@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import orbax.checkpoint as ocp
 from etils import epath
 
 from tierkeep._attached.orbax import trees
@@ -99,14 +100,28 @@ def merged(files_by_rank: list[dict[str, str]]) -> dict[str, str]:
     return dict(collections.ChainMap(*files_by_rank))
 
 
+PUBLIC = "orbax.checkpoint.args"
+
+
+def public_name(name: str) -> str:
+    """`module:class`, with the name in `ocp.args` for Orbax's own classes, whose modules move."""
+    module, _, qualified = name.partition(":")
+    if qualified and module.startswith("orbax.checkpoint."):
+        for alias, cls in vars(ocp.args).items():
+            if isinstance(cls, type) and cls.__qualname__ == qualified:
+                return f"{PUBLIC}:{alias}"
+    return name
+
+
 class Step:
     """A checkpoint, for reading. `files` are those of all ranks."""
 
     def __init__(self, found: Found, files: Mapping[str, str]) -> None:
         self.found = found
         self.number = found.step
+        handlers: dict[str, str] = _recorded(found, "handlers")
         #: Maps the names of all items to their handlers.
-        self.handlers: dict[str, str] = _recorded(found, "handlers")
+        self.handlers = {name: public_name(recorded) for name, recorded in handlers.items()}
         self.arguments = _recorded(found, "arguments")
         self._descriptions = (
             _markers.children(_markers.at(found.tree, _markers.ORBAX, "trees")) or {}

@@ -13,7 +13,7 @@ from typing import Any
 import orbax.checkpoint as ocp
 
 from tierkeep._attached.orbax import manager as common
-from tierkeep._attached.orbax.items import Files, Item, Step, Tree, Wanted
+from tierkeep._attached.orbax.items import PUBLIC, Files, Item, Step, Tree, Wanted, public_name
 from tierkeep._attached.orbax.manager import Manager
 from tierkeep._attached.orbax.trees import Target
 from tierkeep.errors import InvalidError
@@ -122,13 +122,13 @@ def _by_name(theirs: Any, args: Any, items: Any, extra: Any, *, saves: bool) -> 
 
 def name_of(cls: type) -> str:
     """What a step records for an item that arguments of this class have saved."""
-    return f"{cls.__module__}:{cls.__qualname__}"
+    return public_name(f"{cls.__module__}:{cls.__qualname__}")
 
 
 def _save_class(step: Step, name: str) -> Any:
     """The class of the arguments that have saved an item. The script has imported it."""
     module, _, qualified = step.handlers[name].partition(":")
-    cls = operator.attrgetter(qualified)(sys.modules[module])
+    cls = operator.attrgetter(qualified)(ocp.args if module == PUBLIC else sys.modules[module])
     if not issubclass(cls, ocp.args.CheckpointArgs):
         raise InvalidError(f"step {step.number} names {qualified}, which cannot save {name!r}")
     return cls
