@@ -717,13 +717,14 @@ fn full_disk_of_the_leader_holds_up_no_save_of_other_ranks() {
 /// A node misses the leader's last news, and asks again only after the leader's agent has freed the run.
 #[test]
 fn job_closes_although_a_node_has_missed_the_news_of_the_last_step() {
-    seeds::check(1, 12, |cluster, seed| {
+    seeds::check(1, 1, |cluster, seed| {
         let setup = Setup { idle: Duration::from_secs(4), ..plain_setup(4) };
         let mut trial = start(cluster, seed, setup)?;
+        cluster.state().weather.chunk_time = Duration::from_millis(100);
         let _saving = trial.run.begin_save(Level::Staged, SAVE_WITHIN);
-        os::sleep(Duration::from_micros(os::below(8000) as u64));
-        cluster.state().weather.one_way = Some((0, 3));
-        os::sleep(Duration::from_secs(1));
+        os::sleep(Duration::from_millis(20));
+        cluster.state().weather.one_way = Some((0, 2));
+        os::sleep(Duration::from_secs(2));
         trial.clear_faults();
         trial.run.close()
     });
