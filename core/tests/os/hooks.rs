@@ -15,16 +15,20 @@ use std::{
 use libc::{AT_FDCWD, msghdr, pollfd, pthread_attr_t, pthread_t, sockaddr, socklen_t, timespec};
 
 use super::{
-    CURRENT, Event, Pid, Tid, disk, end_thread, give_way, now, resume, sleep, sockets, take_turn,
-    wait, with,
+    CURRENT, Event, Pid, Tid, disk, end_thread, file_times, give_way, now, resume, sleep, sockets,
+    take_turn, wait, with,
 };
 
 /// Simulated pids begin above those of the kernel, so that none is found in `/proc`.
 const FIRST_PID: usize = 5_000_000;
 
 /// What the clocks show at the boot of the simulation.
-const UPTIME: Duration = Duration::from_secs(1000);
-const UNIX_TIME: i64 = 1_800_000_000;
+pub(super) const UPTIME: Duration = Duration::from_secs(1000);
+pub(super) const UNIX_TIME: i64 = 1_800_000_000;
+
+/// The simulation does not see how much of the real machine's memory is in use.
+const HIDDEN: [&CStr; 2] = [c"/proc/meminfo", c"/proc/self/cgroup"];
+const FILE_SYSTEM_BYTES: u64 = 1 << 36;
 
 const SO_PEERPIDFD: c_int = 77;
 
@@ -209,15 +213,20 @@ hooks! {
         fsync(fd)
     }
     fn write(fd: c_int, bytes: *const c_void, len: usize) -> isize {
+        file_times::note_change(fd, c"");
         disk::write_error(fd).map_or_else(|| real::write(fd, bytes, len), |errno| fail(errno))
     }
     fn pwrite64(fd: c_int, bytes: *const c_void, len: usize, at: i64) -> isize {
+        file_times::note_change(fd, c"");
         disk::write_error(fd).map_or_else(|| real::pwrite64(fd, bytes, len, at), |errno| fail(errno))
     }
     fn open64(path: *const c_char, flags: c_int, mode: c_uint) -> c_int {
         disk::wait_for_file_server(CStr::from_ptr(path));
         if disk::has_failed(CStr::from_ptr(path)) {
             return fail(libc::EIO) as c_int;
+        }
+        if HIDDEN.contains(&CStr::from_ptr(path)) {
+            return fail(libc::ENOENT) as c_int;
         }
         let open = || real::open64(path, flags, mode);
         if flags & libc::O_ACCMODE == libc::O_RDONLY { open() } else { change(AT_FDCWD, path, open) }
@@ -260,6 +269,23 @@ hooks! {
         }
         result
     }
+    fn statvfs64(path: *const c_char, about: *mut libc::statvfs64) -> c_int {
+        with_fixed_room(real::statvfs64(path, about), about)
+    }
+    fn fstatvfs64(fd: c_int, about: *mut libc::statvfs64) -> c_int {
+        with_fixed_room(real::fstatvfs64(fd, about), about)
+    }
+    fn statx(dir: c_int, path: *const c_char, flags: c_int, mask: c_uint, about: *mut libc::statx) -> c_int {
+        let result = real::statx(dir, path, flags, mask, about);
+        if result == 0 {
+            file_times::replace(&mut *about);
+        }
+        result
+    }
+    fn futimens(fd: c_int, times: *const timespec) -> c_int {
+        file_times::note_change(fd, c"");
+        real::futimens(fd, times)
+    }
     fn realpath(path: *const c_char, into: *mut c_char) -> *mut c_char {
         disk::wait_for_file_server(CStr::from_ptr(path));
         real::realpath(path, into)
@@ -293,7 +319,23 @@ unsafe fn fail(errno: c_int) -> isize {
 /// Makes a call that changes `path`, unless its disk is read-only.
 unsafe fn change(dir: c_int, path: *const c_char, call: impl FnOnce() -> c_int) -> c_int {
     disk::wait_for_file_server(CStr::from_ptr(path));
-    if disk::is_read_only(dir, CStr::from_ptr(path)) { fail(libc::EROFS) as c_int } else { call() }
+    if disk::is_read_only(dir, CStr::from_ptr(path)) {
+        return fail(libc::EROFS) as c_int;
+    }
+    let result = call();
+    if result >= 0 {
+        file_times::note_creation(dir, CStr::from_ptr(path));
+    }
+    result
+}
+
+/// A full disk is a fault of `disk`, so every file system has room.
+unsafe fn with_fixed_room(result: c_int, about: *mut libc::statvfs64) -> c_int {
+    if result == 0 {
+        let blocks = FILE_SYSTEM_BYTES / (*about).f_frsize;
+        ((*about).f_blocks, (*about).f_bfree, (*about).f_bavail) = (blocks, blocks, blocks);
+    }
+    result
 }
 
 unsafe fn path_of<'a>(address: *const sockaddr) -> &'a CStr {

@@ -18,6 +18,7 @@
 
 pub mod dice;
 pub mod disk;
+mod file_times;
 pub mod heap;
 mod hooks;
 pub mod locks;
@@ -86,6 +87,7 @@ struct Os {
     locks: locks::Preemption,
     sockets: sockets::Sockets,
     disks: Vec<disk::Disk>,
+    file_times: file_times::FileTimes,
     file_server: Option<std::path::PathBuf>,
     is_file_server_hanging: bool,
     payload_time: Duration,
@@ -123,6 +125,7 @@ pub fn boot(seed: u64) {
         locks: locks::Preemption::default(),
         sockets: sockets::Sockets::default(),
         disks: Vec::new(),
+        file_times: file_times::FileTimes::default(),
         file_server: None,
         is_file_server_hanging: false,
         payload_time: Duration::ZERO,
