@@ -5,6 +5,7 @@ use std::{
     sync::{
         Arc, Mutex, Weak,
         atomic::{AtomicBool, Ordering},
+        mpsc,
     },
     time::Duration,
 };
@@ -37,6 +38,9 @@ use crate::{
 
 /// How often the leader looks for agents that do not have its record yet.
 const ANNOUNCE_AGAIN: Duration = Duration::from_secs(1);
+
+/// How long a start waits for the other agents to take its record. They note it before they touch a disk.
+const ANNOUNCED_WITHIN: Duration = Duration::from_millis(250);
 
 /// Clears [`RankStorage::is_starting`] when it is dropped.
 pub(super) struct StartingGuard<'a>(pub(super) &'a RankStorage);
@@ -107,7 +111,8 @@ impl LocalSession {
     }
 
     /// If this rank is the leader: sends the attempt record to every other agent, so that their ranks find
-    /// the leader, and ranks of an older attempt stop.
+    /// the leader, and ranks of an older attempt stop. Returns once the live agents have it, because until then
+    /// they would acknowledge the replicas of an older attempt.
     pub(super) fn announce(&self, record: &AttemptRecord) -> Result<()> {
         let peers = self.storage.peers.clone().filter(|_| self.storage.config.leads());
         let Some(peers) = peers else { return Ok(()) };
@@ -129,8 +134,14 @@ impl LocalSession {
             Ok((stored, _)) => stored.attempt != ours,
             Err(e) => e.is_not_found(),
         };
-        let announce = move || keep_announcing(&peers, &lead, &context, &leading, is_set_aside);
-        thread::spawn("tierkeep-announce", announce).map(drop)
+        let (first_round, has_ended) = mpsc::channel();
+        thread::spawn("tierkeep-announce", move || {
+            keep_announcing(&peers, &lead, &context, &leading, is_set_aside, first_round);
+        })?;
+        if ours.number > 1 {
+            let _ = has_ended.recv_timeout(ANNOUNCED_WITHIN); // Late agents are told later.
+        }
+        Ok(())
     }
 
     /// If this rank is the leader: shows in the bucket that the job is alive, until its start ends.
@@ -216,7 +227,9 @@ fn keep_announcing(
     context: &SessionContext,
     leading: &Weak<Leading>,
     is_set_aside: impl Fn() -> bool,
+    first_round: mpsc::Sender<()>,
 ) {
+    let mut first_round = Some(first_round);
     let mut notified = BTreeSet::new();
     let mut nodes: Vec<String> = peers.others().into_iter().map(|node| node.name).collect();
     loop {
@@ -231,6 +244,7 @@ fn keep_announcing(
                 _ => drop(notified.insert(node.clone())),
             }
         }
+        drop(first_round.take());
         context.clock.pause(ANNOUNCE_AGAIN);
         let has_ended = |leading: Arc<Leading>| leading.has_ended.load(Ordering::Acquire);
         if context.check_closed().is_err() || leading.upgrade().is_none_or(has_ended) {
