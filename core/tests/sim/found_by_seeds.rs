@@ -735,3 +735,82 @@ fn job_closes_although_a_node_has_missed_the_news_of_the_last_step() {
 fn start_gets_the_memory_of_a_leader_that_still_sends_to_a_frozen_node() {
     seeds::check_from(3_000_123, 1, 1, trial::run);
 }
+
+/// The job has one node, so no rank joins it that would show that the other agents know of it.
+#[test]
+fn holder_refuses_the_replica_of_a_frozen_job_as_soon_as_its_successor_has_started() {
+    seeds::check(8, 1, |cluster, seed| {
+        let plain = Setup { nodes_min: 1, disk_every: 1001, ..plain_setup(2) };
+        let mut trial = start(cluster, seed, plain)?;
+        trial.run.job.kill();
+        trial.run.nodes = vec![0];
+        trial.restart()?;
+        trial.run.save_to_peers()?;
+        cluster.freeze(0);
+        trial.away.insert(0);
+        trial.run.nodes = vec![trial.add_node()];
+        os::sleep(2 * GOSSIP);
+        let step = trial.run.next_step();
+        let frozen = std::mem::replace(&mut trial.run.job, plain.job(cluster, "none", 1));
+        cluster.state().weather.delay_ms = 40;
+        trial.run.start(3, &trial.away, None, false)?;
+        cluster.state().weather.delay_ms = 0;
+        trial.bring_back();
+        let outcomes = frozen.save(step, None, Level::Peer, GOSSIP).within(GOSSIP);
+        assert!(!outcomes.contains(&Ok(true)), "the frozen job has got its replica");
+        Ok(())
+    });
+}
+
+/// The ranks of the first node fetch their shards, while the other ranks send theirs to that node.
+#[test]
+fn job_with_one_slot_and_no_spare_ram_resumes_from_the_disks_of_other_nodes() {
+    seeds::check_from(16, 1, 1, |cluster, seed| {
+        let plain =
+            Setup { ranks_a_node: 2, spares: 1, racks: 2, is_ram_tight: true, ..plain_setup(3) };
+        let mut trial = start(cluster, seed, plain.with_one_slot())?;
+        trial.run.close()?;
+        trial.lose(0);
+        trial.rest(REPAIR_WITHIN)?;
+        let nodes = cluster.running();
+        nodes.iter().for_each(|node| trial.power_off(*node));
+        trial.run.oracle.power_is_cut();
+        nodes.iter().for_each(|node| cluster.start_agent(*node));
+        trial.restart()?;
+        trial.run.save_to_all_tiers()
+    });
+}
+
+#[test]
+fn agent_keeps_the_records_of_only_its_newest_finished_runs() {
+    seeds::check(1, 1, |cluster, seed| {
+        let setup = Setup { replicas: 0, ..plain_setup(1) };
+        let mut trial = start(cluster, seed, setup)?;
+        trial.run.close()?;
+        let first = std::mem::replace(&mut trial.run, Run::new(cluster, setup, "none", vec![0]));
+        for number in 0..36 {
+            trial.run = Run::new(cluster, setup, &format!("trial{number}"), vec![0]);
+            trial.restart()?;
+            trial.run.save_to_all_tiers()?;
+            trial.run.close()?;
+        }
+        os::sleep(Duration::from_secs(15));
+        let entries = std::fs::read_dir(cluster.ram(0)).unwrap().flatten();
+        assert_eq!(entries.filter(|it| it.path().join("attempts").exists()).count(), 32);
+        trial.run = first;
+        trial.restart()
+    });
+}
+
+#[test]
+fn files_have_the_simulated_time_in_the_order_of_their_creation() {
+    seeds::check(1, 1, |cluster, _| {
+        os::sleep(Duration::from_secs(86_400));
+        std::fs::create_dir_all(cluster.root()).unwrap();
+        let created = |name| File::create(cluster.root().join(name))?.metadata()?.modified();
+        let [first, second] = ["first", "second"].map(|name| created(name).unwrap());
+        os::sleep(Duration::from_secs(7));
+        assert!(first < second && first.elapsed().unwrap().as_secs_f32().round() == 7.0);
+        Ok(())
+    });
+}

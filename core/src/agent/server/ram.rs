@@ -17,6 +17,7 @@
 //! - A refusal names the last copies that stay, and says whether a running copy will end the shortage.
 //! - A request that fits the budget does not come here. One that does not asks a few nodes, and all nodes
 //!   only if that has not made room.
+//! - Only the newest [`RECORDS_OF_RUNS`] runs keep records without a shard, because each request counts all files.
 //! - A run's files are accessed as its user, on a separate thread. So a disk that hangs blocks no other run.
 
 mod evidence;
@@ -72,6 +73,9 @@ const THREAD_WAIT: Duration = Duration::from_secs(5);
 /// A run that has been active this recently keeps its records, because a replica may be about to follow.
 const RECORDS_FOR: Duration = Duration::from_secs(10);
 
+/// How many runs may have been active after one that has only records left, before those are deleted.
+const RECORDS_OF_RUNS: usize = 32;
+
 /// A run's real directory, and its user.
 type RunKey = (PathBuf, u32);
 
@@ -99,6 +103,8 @@ struct TrackedRun {
     awaited: Option<(u32, Duration)>,
     /// Set if the run has only small records left here: their bytes.
     records: Option<u64>,
+    /// Whether it was checked for that, since it has become one of the old runs.
+    is_checked_as_old: bool,
     /// The thread that checks the idle run has a clone of the first, that of a request one of the second.
     threads: [Arc<()>; 2],
     /// Locked while a shard is written to disk before its eviction.
@@ -235,11 +241,12 @@ impl RamManager {
             asked_all: None,
             awaited: None,
             records: None,
+            is_checked_as_old: false,
             threads: Default::default(),
             writing: Arc::default(),
         });
         run.location.umask.follow(&location.umask);
-        (run.active, run.records) = (now, None);
+        (run.active, run.records, run.is_checked_as_old) = (now, None, false);
     }
 
     /// The runs that have a directory in the RAM tier.
@@ -284,12 +291,20 @@ impl RamManager {
         let entries = replicas.node.rank_entries();
         let hosted: Vec<_> =
             entries.iter().filter_map(|((dir, _), entry)| Some((dir, entry.seen()?))).collect();
-        for (key, run) in locked(&self.runs).iter_mut() {
+        let mut runs = locked(&self.runs);
+        let mut times = Vec::from_iter(runs.values().map(|run| run.active));
+        times.sort_unstable();
+        let newest_old = times.iter().rev().nth(RECORDS_OF_RUNS).copied();
+        for (key, run) in runs.iter_mut() {
             let ranks = || hosted.iter().filter(|(dir, _)| **dir == key.0);
             if ranks().any(|(_, rank)| rank.trainer().is_some()) {
                 run.active = now;
                 continue;
             }
+            if Arc::strong_count(&run.threads[0]) > 1 {
+                continue;
+            }
+            let is_old = Some(run.active) <= newest_old && now >= run.active + RECORDS_FOR;
             // Ranks of this node write their newest step first, and need no other node for that.
             let is_first = run.checked.is_none_or(|checked| checked < run.active);
             let (scope, turn) = match ranks().next() {
@@ -297,15 +312,20 @@ impl RamManager {
                 _ => (Scope::All, turn),
             };
             let is_due = now >= run.due(replicas.node.idle(), turn, pause_min);
-            if !is_due || run.records.is_some() || Arc::strong_count(&run.threads[0]) > 1 {
+            let is_due = is_due && run.records.is_none();
+            if !is_due && (!is_old || run.is_checked_as_old) {
                 continue;
             }
-            run.checked = Some(now);
+            run.checked = is_due.then_some(now).or(run.checked);
+            run.is_checked_as_old = is_old;
             let memory = RunMemory::new(replicas, key, run);
             let thread = run.threads[0].clone();
             spawn(move || {
                 let _thread = thread;
-                if let Err(e) = memory.free_idle(scope) {
+                let freed = if is_due { memory.free_idle(scope) } else { memory.act_as_user() };
+                if let Err(e) =
+                    freed.and_then(|()| if is_old { memory.free_records() } else { Ok(()) })
+                {
                     tracing::warn!("{memory}: could not free its memory: {}", e.chain());
                 }
             });

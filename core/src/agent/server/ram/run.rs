@@ -136,6 +136,13 @@ impl RunMemory {
         Ok(())
     }
 
+    /// Deletes the run's directory if only records are left in it.
+    pub(super) fn free_records(&self) -> Result<()> {
+        self.note_if_empty()?;
+        let has_only_records = self.node.ram.if_unchanged(self, |runs| runs[&self.key].records);
+        has_only_records.flatten().map_or(Ok(()), |_| self.evict(&Allocation::RECORDS).map(drop))
+    }
+
     /// Finds what the run holds, with its places in the eviction order. Without `requester` the run is idle.
     pub(super) fn assess(&self, scope: Scope, requester: Option<&Requester>) -> Result<Assessment> {
         self.act_as_user()?;
@@ -149,6 +156,10 @@ impl RunMemory {
         let is_own = requester.is_some_and(|requester| requester.run == self.key);
         let is_for_replica = requester.is_some_and(|requester| !requester.is_session);
         let offered = Vec::from_iter(stores.iter().filter_map(|(_, store)| store.offered()));
+        // Other ranks send the resumed step, and may be faster than the ranks of this node fetch theirs.
+        let awaits = (is_own && !is_for_replica)
+            .then_some(number)
+            .filter(|_| stores.iter().any(|(_, store)| store.receives_older_than(number)));
         // A live job's replicas need no question to other nodes, unless some may give way to the job itself.
         let is_current = |owner: &ReplicaOwner| owner.attempt >= number;
         stores.retain(|(_, store)| {
@@ -165,7 +176,7 @@ impl RunMemory {
                 Evidence::gather(self, history, (Scope::All, false), &[], &[])?;
             }
             self.note_if_empty()?;
-            return Ok(Assessment::default());
+            return Ok(Assessment { awaits, ..Assessment::default() });
         }
         let scope = if was_deleted { Scope::All } else { scope };
         let evidence =
@@ -177,7 +188,7 @@ impl RunMemory {
         }
 
         let is_copying = is_own && evidence.is_copy_pending();
-        let mut found = Assessment { is_copying, ..Assessment::default() };
+        let mut found = Assessment { is_copying, awaits, ..Assessment::default() };
         for hosted in gone.iter().filter(|_| !is_over && live.is_empty()) {
             self.assess_session(hosted, &evidence, &mut found)?;
         }
