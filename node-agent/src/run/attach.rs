@@ -64,7 +64,7 @@ pub(crate) fn run_attached(cli: &Cli, args: &Run, export: Export) -> Result<i32>
     let hint = "use the command from `pip install tierkeep`, or pass --folder";
     let why = "run without --folder needs the `tierkeep` command of the Python package";
     let startup = job.startup.as_ref().ok_or_else(|| Failure::own(USAGE, why, hint))?;
-    let slurm = SlurmJob::watch();
+    let slurm = SlurmJob::watch(cli, args);
     // Launchers such as torchrun would die of the warning while the ranks save. The ranks handle it anyway.
     let ignored = slurm.as_ref().map(|_| slurm::WARNING);
     child::handle_signals();

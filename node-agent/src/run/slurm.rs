@@ -6,21 +6,31 @@
 //!   other steps have stopped too, or just before the job's time is up.
 //! - Slurm itself checks that the job is still running, so a cancelled job stays cancelled, and no job is
 //!   requeued twice.
+//! - A job is not requeued for ever if its starts save nothing. Slurm's `MaxBatchRequeue` does not count these
+//!   requeues. A preempted job is always requeued, and so is one whose run cannot be read.
 //! - If [`WARNING`] is ignored at the start, the batch script deals with it, and nothing happens here.
 
 use std::{
     ffi::c_int,
+    path::PathBuf,
     process::{Command, Stdio},
+    sync::mpsc,
     time::Duration,
 };
 
-use tierkeep::util::clock::{Clock, Deadline, SystemClock};
+use tierkeep::{
+    agent::client::reader::Access,
+    catalog::timeline::STUCK_STARTS,
+    tier::object::address::Options,
+    util::clock::{Clock, Deadline, SystemClock},
+};
 
 use super::{
     child,
     launcher::variable,
     messages::{Result, failure, info, warn},
 };
+use crate::cli::{Cli, Run};
 
 /// The signal that `#SBATCH --signal=USR1@300` sends to all processes of the job's steps.
 pub(super) const WARNING: c_int = libc::SIGUSR1;
@@ -32,6 +42,8 @@ const FIRST_TASK_WITHIN: Duration = Duration::from_secs(300);
 const OTHER_STEPS_WITHIN: Duration = Duration::from_secs(1800);
 /// How long `squeue` is repeated. The controller is busiest when it preempts many jobs at once.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+/// How long the run's storage may hold up a requeue. It is less than [`MARGIN`].
+const READ_WITHIN: Duration = Duration::from_secs(10);
 const LOOK: Duration = Duration::from_secs(1);
 /// The time limit by which a step shows the others that it has stopped and waits for them. The steps may
 /// share no folder, and Slurm lets a user set nothing else on a running step.
@@ -43,6 +55,19 @@ pub(super) struct SlurmJob {
     id: String,
     step: u32,
     is_first_task: bool,
+    /// How often Slurm has started the job, including this time.
+    starts: u32,
+    began_unix_ms: u64,
+    run: PathBuf,
+    ram_dir: Option<PathBuf>,
+    options: Options,
+}
+
+/// The newest checkpoint of the job's run.
+#[derive(Clone, Copy)]
+struct Newest {
+    attempt: u32,
+    saved_unix_ms: u64,
 }
 
 /// A batch job that is running, and that Slurm allows to be requeued.
@@ -54,7 +79,7 @@ struct Running {
 
 impl SlurmJob {
     /// Call this before `child::handle_signals`.
-    pub(super) fn watch() -> Option<Self> {
+    pub(super) fn watch(cli: &Cli, args: &Run) -> Option<Self> {
         // A batch script has Slurm's other variables too.
         let step = variable(&["SLURM_STEP_ID"])?.parse::<u32>().ok()?;
         if child::is_ignored(WARNING) {
@@ -66,8 +91,17 @@ impl SlurmJob {
         let id = of_array.or_else(|| variable(&["SLURM_JOB_ID"]))?;
         // A launcher between Slurm and this process passes the task's number on to all its workers.
         let is_first = |name| variable(&[name]).is_none_or(|number| number == "0");
-        let job =
-            Self { id, step, is_first_task: is_first("SLURM_PROCID") && is_first("LOCAL_RANK") };
+        let restarts = variable(&["SLURM_RESTART_COUNT"]).and_then(|it| it.parse::<u32>().ok());
+        let job = Self {
+            id,
+            step,
+            is_first_task: is_first("SLURM_PROCID") && is_first("LOCAL_RANK"),
+            starts: restarts.unwrap_or(0).saturating_add(1),
+            began_unix_ms: SystemClock.unix_ms(),
+            run: args.job.dest.clone(),
+            ram_dir: cli.ram_dir.clone(),
+            options: cli.options.iter().cloned().collect(),
+        };
         child::expect_warning(WARNING);
         if job.is_first_task {
             let job = job.clone();
@@ -150,7 +184,43 @@ impl SlurmJob {
         Ok(steps.filter(is_busy).map(|(id, _)| id.into()).collect())
     }
 
+    /// Whether this start has saved no step, and several others have not either.
+    fn is_stuck(&self) -> bool {
+        if (self.starts as usize) < STUCK_STARTS {
+            return false;
+        }
+        let (job, (sender, answer)) = (self.clone(), mpsc::channel());
+        std::thread::spawn(move || sender.send(job.newest_checkpoint())); // A file server may hang.
+        let Ok(Ok(newest)) = answer.recv_timeout(READ_WITHIN) else { return false };
+        starts_without_a_step(self.starts, self.began_unix_ms, newest) as usize >= STUCK_STARTS
+    }
+
+    fn newest_checkpoint(&self) -> tierkeep::Result<Option<Newest>> {
+        let reader = match Access::new(None, self.ram_dir.as_deref()).open(&self.run, &self.options)
+        {
+            Err(e) if e.is_not_found() => return Ok(None),
+            opened => opened?.refreshed()?,
+        };
+        let steps = reader.overview_checking(|_| false)?.steps.into_iter();
+        let newest = steps.filter(|it| it.in_lineage).max_by_key(|it| it.key.attempt.number);
+        // A time of 0 is unknown, as for a step on other nodes.
+        Ok(newest.map(|it| Newest {
+            attempt: it.key.attempt.number,
+            saved_unix_ms: if it.saved_unix_ms == 0 { u64::MAX } else { it.saved_unix_ms },
+        }))
+    }
+
     fn requeue(&self) {
+        if self.is_stuck() && matches!(self.state(), Ok(Some(job)) if !job.is_preempted) {
+            return warn(format_args!(
+                "the Slurm job {} is not requeued, because several of its {} starts have saved no step \
+                 to {}, including this one. Check that its time limit leaves time to train before the \
+                 signal, and that the script saves to that path. Then submit it again",
+                self.id,
+                self.starts,
+                self.run.display()
+            ));
+        }
         info(format_args!("requeueing the Slurm job {}", self.id));
         // With `Incomplete`, Slurm refuses a job that has ended or was cancelled meanwhile.
         if let Err(e) = output("scontrol", &["requeue", "Incomplete", &self.id])
@@ -199,6 +269,16 @@ impl Running {
         let is_preempted = preempted_at.concat().contains(|c: char| c.is_ascii_digit());
         let time_left = end.parse().ok().map(|end| Duration::from_secs(end).saturating_sub(now));
         (*is_batch != "0").then_some(Self { is_preempted, time_left })
+    }
+}
+
+/// How many of the job's `starts` have certainly saved no step, or 0 if this one has saved one. A start may end
+/// before it opens the run, but each one that has saved has used the number of an attempt.
+fn starts_without_a_step(starts: u32, began_unix_ms: u64, newest: Option<Newest>) -> u32 {
+    match newest {
+        Some(newest) if newest.saved_unix_ms >= began_unix_ms => 0,
+        Some(newest) => starts.saturating_sub(newest.attempt),
+        None => starts,
     }
 }
 

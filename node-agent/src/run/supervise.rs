@@ -42,7 +42,7 @@ const REMINDER: Duration = Duration::from_secs(300);
 const FIRST_STEP: u32 = 30;
 
 pub(crate) fn run_with_folder(cli: &Cli, args: &Run, folder: &Path) -> Result<i32> {
-    let slurm = SlurmJob::watch();
+    let slurm = SlurmJob::watch(cli, args);
     child::handle_signals();
     child::stop_at_notice(args.node_notices.as_deref())?;
     let ended = run(cli, args, folder);
