@@ -68,12 +68,12 @@ class Job:
             if os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
                 raise RuntimeError(f"the rank on {node.name} has failed")
 
-    def kill(self, lost_rank: int | None) -> None:
-        """Agents and savers survive, except on the lost node."""
+    def kill(self, lost_ranks: tuple[int, ...]) -> None:
+        """Agents and savers survive, except on lost nodes."""
         self.check_trainers()
         for pid in self.trainers.values():
             os.kill(pid, signal.SIGKILL)
-        if lost_rank is not None:
+        for lost_rank in lost_ranks:
             self.nodes[lost_rank].destroy()
             del self.trainers[self.nodes[lost_rank]]
             self.nodes[lost_rank] = Node(self.root, next(self.node_numbers), self.scenario)

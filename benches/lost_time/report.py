@@ -9,7 +9,8 @@ from scenario import Scenario, Setting
 from tools import OUR_OPTIONS
 from trials import PARTS, Result
 
-RATIO_TARGETS = {"tierkeep, defaults": 0.5, "tierkeep, every=1": 0.33}
+RATIO_TARGETS = {"tierkeep, defaults": 0.4, "tierkeep, every=1": 0.33}
+KINDS = ("A crash", "A lost node", "A lost cluster")
 COLOURS = ("#e69f00", "#56b4e9", "#0072b2")
 
 Results = dict[Setting, Result]
@@ -30,20 +31,21 @@ def ratios(results: Results) -> dict[str, float]:
     return {tool: lost[tool] / min(others) for tool in lost if others and tool in OUR_OPTIONS}
 
 
-def mean_cost(result: Result, of_crash: bool) -> str:
-    failures = [f for f in result["failures"] if (f["lost_rank"] is None) == of_crash]
+def mean_cost(result: Result, kind: int) -> str:
+    """`kind` is an index into `KINDS`."""
+    failures = [f for f in result["failures"] if min(len(f["lost_ranks"]), 2) == kind]
     return f"{mean(f['restores_s'] + f['repeated_s'] for f in failures):.2f}" if failures else ""
 
 
 def table(results: Results) -> str:
     best = best_of_each_tool(results)
     columns = {"lost_s": "Lost, s", **PARTS, "start_up_s": "(Start-up)", "overrun_s": "(Overrun)"}
-    rows = [["Tool", *columns.values(), "A crash", "A lost node"]]
+    rows = [["Tool", *columns.values(), *KINDS]]
     rows.append(["---"] * len(rows[0]))
     for setting, result in results.items():
         name = f"**{setting}**" if setting in best else str(setting)
         cells = [f"{result[key]:.2f}" for key in columns]
-        rows.append([name, *cells, mean_cost(result, True), mean_cost(result, False)])
+        rows.append([name, *cells, *(mean_cost(result, kind) for kind in range(len(KINDS)))])
     lines = [*(f"| {' | '.join(row)} |" for row in rows), ""]
     for tool, ratio in ratios(results).items():
         line = f"{tool}: {ratio:.2f} x the best other tool"

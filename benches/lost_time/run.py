@@ -48,6 +48,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--step-s", type=float, default=0.5, help="the length of a training step")
     add("--crashes", type=int, default=4, help="failures that kill only the ranks")
     add("--lost-nodes", type=int, default=2, help="failures that also destroy a node")
+    add("--lost-clusters", type=int, default=0, help="failures that destroy all nodes")
     add("--between-s", type=float, default=20, help="the mean training time between failures")
     add("--restart-s", type=float, default=4, help="the pause before a restart; not counted")
     add("--seed", type=int, default=1, help="of the failures")
@@ -58,7 +59,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--jobs", type=int, default=6, help="how many run side by side")
     add("--output", type=Path, default="build/lost-time", help="for the results and logs")
     args = parser.parse_args()
-    if args.nodes < 2 or args.crashes + args.lost_nodes < 1:
+    if args.nodes < 2 or args.crashes + args.lost_nodes + args.lost_clusters < 1:
         parser.error("at least two nodes and one failure are needed")
     if os.geteuid() != 0 or not all(map(shutil.which, ("bindfs", "ip", "nsenter"))):
         parser.error("root, bindfs, ip and nsenter are needed: run `make lab-tools` as root")

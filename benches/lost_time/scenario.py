@@ -10,8 +10,8 @@ from dataclasses import dataclass
 class Failure:
     #: From the end of the previous restore.
     after_s: float
-    #: The rank whose node is lost, or None if only the training processes crash.
-    lost_rank: int | None
+    #: The ranks whose nodes are lost. Empty if only the training processes crash.
+    lost_ranks: tuple[int, ...]
 
 
 @dataclass(frozen=True)
@@ -22,6 +22,7 @@ class Scenario:
     step_s: float
     crashes: int
     lost_nodes: int
+    lost_clusters: int
     between_s: float
     restart_s: float
     seed: int
@@ -37,8 +38,8 @@ class Scenario:
         """The gaps are exponential, and scaled so that their mean is exactly `between_s`."""
         rng = random.Random(self.seed)
         first = rng.randrange(self.nodes)
-        ranks: list[int | None] = [(first + n) % self.nodes for n in range(self.lost_nodes)]
-        ranks += [None] * self.crashes
+        ranks: list[tuple[int, ...]] = [((first + n) % self.nodes,) for n in range(self.lost_nodes)]
+        ranks += [()] * self.crashes + [tuple(range(self.nodes))] * self.lost_clusters
         rng.shuffle(ranks)
         gaps = [rng.expovariate(1) for _ in ranks]
         scale = self.between_s * len(gaps) / sum(gaps)
@@ -47,8 +48,10 @@ class Scenario:
     def __str__(self) -> str:
         return (
             f"{self.nodes} nodes with {self.rank_mb} MB each, storage of {self.storage_mb_s} MB/s, "
-            f"{self.between_s * (self.crashes + self.lost_nodes):g} s of training. "
+            f"{self.between_s * len(self.failures()):g} s of training. "
             f"Crashes: {self.crashes}. Lost nodes: {self.lost_nodes}."
+            + f" Lost clusters: {self.lost_clusters}."
+            * bool(self.lost_clusters)
         )
 
 

@@ -30,11 +30,11 @@ def measure_lost_time(job: Job) -> Result:
     for failure in job.scenario.failures():
         time.sleep(max(0, before.times("verified")[0] + failure.after_s - time.monotonic()))
         killed_at = time.monotonic()
-        job.kill(failure.lost_rank)
+        job.kill(failure.lost_ranks)
         time.sleep(max(0, killed_at + job.scenario.restart_s - time.monotonic()))
         after = job.start()
         cost = cost_of_failure(before, killed_at, after, job.scenario.step_s)
-        failures.append({"lost_rank": failure.lost_rank, **cost})
+        failures.append({"lost_ranks": failure.lost_ranks, **cost})
         before = after
     sums = {key: sum(f[key] for f in failures) for key in (*PARTS, "start_up_s", "overrun_s")}
     return {"lost_s": sum(sums[key] for key in PARTS), **sums, "failures": failures}
