@@ -545,6 +545,12 @@ impl Handle {
         py.detach(move || core.rollbacks())
     }
 
+    /// The steps whose data this attempt must leave out, even if an earlier start had the `rollback_to`.
+    fn steps_to_skip(&self, py: Python<'_>) -> u64 {
+        let core = self.core();
+        py.detach(move || core.steps_to_skip())
+    }
+
     /// Records for the report how long ago this process was started.
     fn note_process_age(&self, seconds: f64) {
         self.core.note_process_age(Duration::try_from_secs_f64(seconds).unwrap_or_default());

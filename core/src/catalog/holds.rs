@@ -30,7 +30,7 @@ use crate::{
         manifest::{Meta, head::Head},
         paths::CheckpointKey,
     },
-    ids::AttemptRef,
+    ids::{AttemptRef, Rank},
     tier::{Tier, TierKind, read_outline},
 };
 
@@ -41,6 +41,8 @@ pub(crate) enum Hold {
     Multiple,
     FirstOfPeriod,
     Best,
+    /// No newer one has one of its tags.
+    Tagged,
     /// All newer ones have NaN or infinity.
     LastFinite,
     Pinned,
@@ -68,6 +70,7 @@ impl Hold {
             Self::Multiple => "keep_every",
             Self::FirstOfPeriod => "keep_hours",
             Self::Best => "keep_best",
+            Self::Tagged => "tag",
             Self::LastFinite => "last_finite",
             Self::Pinned => "pin",
             Self::Parent => "resume",
@@ -83,7 +86,7 @@ impl Hold {
     /// Whether a tier that is slower than the saves must not skip a step with this hold.
     pub(crate) fn must_arrive(self) -> bool {
         match self {
-            Self::Multiple | Self::Best | Self::LastFinite | Self::Pinned => true,
+            Self::Multiple | Self::Best | Self::Tagged | Self::LastFinite | Self::Pinned => true,
             Self::Newest
             | Self::FirstOfPeriod
             | Self::Parent
@@ -97,7 +100,7 @@ impl Hold {
     }
 }
 
-/// Whether `rules` give any hold that must arrive, besides pins and NaN. If not, a start seeks none.
+/// Whether `rules` give any hold that must arrive, besides pins, tags and NaN. If not, a start seeks none.
 pub(crate) fn keeps_old_steps(rules: &Rules) -> bool {
     rules.policy.keep_every.is_some() || rules.best.is_some()
 }
@@ -127,6 +130,8 @@ pub(crate) struct Facts<'a> {
     pub(crate) partial: BTreeSet<CheckpointKey>,
     /// The stop's step, for checkpoints that were saved after a stop. They displace none of the best either.
     stops: BTreeMap<CheckpointKey, u64>,
+    /// The user's tags of the complete checkpoints, as far as they can make a difference.
+    tags: BTreeMap<CheckpointKey, Vec<String>>,
     pub(crate) is_bucket: bool,
     /// The rules are those of a `gc`, and not the settings of the last start.
     pub(crate) is_gc: bool,
@@ -138,7 +143,8 @@ impl<'a> Facts<'a> {
         lineage: &'a Lineage,
         attempts: &'a Attempts,
     ) -> Self {
-        let (given, failed, saved, scores, partial, stops, is_bucket, is_gc) = Default::default();
+        let (given, failed, saved, scores, partial, stops, tags, is_bucket, is_gc) =
+            Default::default();
         Self {
             found,
             lineage,
@@ -149,6 +155,7 @@ impl<'a> Facts<'a> {
             scores,
             partial,
             stops,
+            tags,
             is_bucket,
             is_gc,
         }
@@ -170,6 +177,48 @@ impl<'a> Facts<'a> {
         Ok(())
     }
 
+    /// Reads the tags that may keep a checkpoint. Call it last: a run without tags then reads only the
+    /// manifests that it is about to delete.
+    pub(crate) fn read_tags(
+        &mut self,
+        tier: &dyn Tier,
+        rules: &Rules,
+        cache: &mut Metas,
+    ) -> Result<()> {
+        let held = holds(rules, self);
+        let found = self.found;
+        let lineage = self.lineage;
+        cache.retain(|key, _| found.iter().any(|it| it.key == *key));
+        let line =
+            found.iter().filter(|it| it.sealed() && !it.deleted() && lineage.contains(&it.key));
+        let mut notes = None;
+        for CheckpointListing { key, listings } in line {
+            // A newer checkpoint matters only if it may displace an older one.
+            let matters = !held.contains_key(key) || self.tags.range(..key).next().is_some();
+            let first = listings.iter().flat_map(|it| &it.manifests).min();
+            let Some(&rank) = first.filter(|_| matters && !self.saved.contains_key(key)) else {
+                continue;
+            };
+            let notes = match &mut notes {
+                Some(notes) => notes,
+                None => notes.insert(Notes::of(&[tier])?),
+            };
+            match read_meta(tier, notes, (key, rank), cache) {
+                Ok((meta, _)) => self.add_tags(key, &meta),
+                // This copy could not be restored anyway.
+                Err(e) if e.is_not_found() || e.kind() == ErrorKind::Corrupt => {}
+                Err(e) if tier.kind() == TierKind::Object => return Err(e),
+                Err(_) => self.hold(Hold::Unknown, [key.clone()]),
+            }
+        }
+        Ok(())
+    }
+
+    fn add_tags(&mut self, key: &CheckpointKey, meta: &Meta) {
+        let tags = Vec::from_iter(users_tags(meta).cloned());
+        self.tags.extend((!tags.is_empty()).then(|| (key.clone(), tags)));
+    }
+
     /// Reads whether the newest checkpoint was saved after a stop, from the first of `tiers` that has it.
     pub(crate) fn read_stop(&mut self, tiers: &[&dyn Tier]) -> Result<()> {
         let mut complete = self.found.iter().filter(|it| it.sealed() && !it.deleted());
@@ -189,6 +238,7 @@ impl<'a> Facts<'a> {
                 let score = rules.best.as_ref().and_then(|it| it.score(meta, of.non_finite()));
                 self.scores.extend(score.map(|score| (of.key.clone(), score)));
                 self.saved.insert(of.key.clone(), meta.saved_unix_ms);
+                self.add_tags(&of.key, meta);
                 self.stops.extend(stopped_at(&of.key, meta).map(|step| (of.key.clone(), step)));
                 // A new name may be misspelt, and either mode may be the mistake.
                 if let (Some(now), Some(then)) = (&rules.best, self.ranking_of(&of.key))
@@ -250,6 +300,15 @@ impl<'a> Facts<'a> {
     }
 }
 
+/// The tags that the user has chosen. A framework's name for a checkpoint comes with a mark, and the
+/// framework decides how long that checkpoint stays.
+pub(crate) fn users_tags(meta: &Meta) -> impl Iterator<Item = &String> {
+    let are_names = meta.tags.iter().any(|tag| tag == "tierkeep:named");
+    let is_mark =
+        |tag: &str| ["tierkeep.", "tierkeep:", "rollback-to="].iter().any(|it| tag.starts_with(it));
+    meta.tags.iter().filter(move |tag| !are_names && !is_mark(tag))
+}
+
 /// The `keep_best` that a start has recorded.
 fn best_of<'a>(attempts: &'a Attempts, attempt: &AttemptRef) -> Option<&'a KeepBest> {
     attempts.start_info(attempt)?.disk_keeps.as_ref()?.rules.best.as_ref()
@@ -280,6 +339,12 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
         && Some(&finite.key) != newest
     {
         hold(&finite.key, Hold::LastFinite);
+    }
+    let mut seen = BTreeSet::new();
+    for key in keys.clone().rev() {
+        if facts.tags.get(key).into_iter().flatten().filter(|tag| seen.insert(*tag)).count() > 0 {
+            hold(key, Hold::Tagged);
+        }
     }
     let mut last_period = None;
     for key in keys.clone() {
@@ -369,6 +434,21 @@ pub(crate) fn holds_if_stored(
     holds(rules, &facts)
 }
 
+/// The metadata of one shard with its notes, and whether all of those are intact.
+fn read_meta(
+    tier: &dyn Tier,
+    notes: &Notes<'_>,
+    (key, rank): (&CheckpointKey, Rank),
+    cache: &mut Metas,
+) -> Result<(Meta, bool)> {
+    if !cache.contains_key(key) {
+        cache.insert(key.clone(), read_outline(tier, key, rank)?.0.meta);
+    }
+    let mut meta = cache[key].clone();
+    let is_intact = notes.add_all(key, rank, &mut meta)?;
+    Ok((meta, is_intact))
+}
+
 /// The metadata of each complete checkpoint's lowest rank, with its notes. `None`: it cannot be read.
 ///
 /// # Errors
@@ -386,15 +466,8 @@ pub(crate) fn read_metas<'a>(
     for found @ CheckpointListing { key, listings } in found {
         let first = listings.iter().flat_map(|it| &it.manifests).min();
         let (Some(&rank), true) = (first, found.sealed() && !found.deleted()) else { continue };
-        let mut read = || {
-            if !cache.contains_key(key) {
-                cache.insert(key.clone(), read_outline(tier, key, rank)?.0.meta);
-            }
-            let mut meta = cache[key].clone();
-            Ok::<_, crate::Error>(notes.add_all(key, rank, &mut meta)?.then_some(meta))
-        };
-        match read() {
-            Ok(meta) => all.push((found, meta)),
+        match read_meta(tier, &notes, (key, rank), cache) {
+            Ok((meta, is_intact)) => all.push((found, is_intact.then_some(meta))),
             // Each further request would be retried for a minute.
             Err(e) if e.kind() == ErrorKind::Unavailable && tier.kind() == TierKind::Object => {
                 return Err(e);

@@ -487,6 +487,11 @@ impl Checkpointer {
         self.attempt().and_then(|record| record.start?.rollbacks).unwrap_or_default()
     }
 
+    /// The steps whose data this attempt must leave out, even if an earlier start had the `rollback_to`.
+    pub fn steps_to_skip(&self) -> u64 {
+        self.attempt().and_then(|record| record.start?.skip).unwrap_or(0)
+    }
+
     /// The run's last tier through the agent, which accepts writes of this rank's names below `_files/`.
     /// `None` without an agent.
     #[must_use]

@@ -272,7 +272,7 @@ impl ReplicaStore {
         locked(&self.offered).clone()
     }
 
-    /// Whether a shard that was saved before the attempt `number` is arriving. It can be evicted only afterwards.
+    /// Whether a shard from before the attempt `number` is arriving. It can be evicted only afterwards.
     pub(crate) fn receives_older_than(&self, number: u32) -> bool {
         let arriving = Vec::from_iter(locked(&self.arriving).iter().filter_map(Weak::upgrade));
         let keys = arriving.iter().map(|incoming| incoming.manifest.identity.key());

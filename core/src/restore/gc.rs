@@ -146,6 +146,7 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
             facts.hold(Hold::Parent, next.parent.map(|it| it.key()));
         }
     }
+    facts.read_tags(disk, &rules, &mut Metas::new())?;
     let mut victims = Vec::new();
     let held = holds(&rules, &facts);
     let unheld = retention::victims(&rules, &facts, &held).into_iter();

@@ -803,6 +803,21 @@ fn agent_keeps_the_records_of_only_its_newest_finished_runs() {
 }
 
 #[test]
+fn tagged_step_outlasts_newer_ones_and_the_loss_of_a_node() {
+    seeds::check(1, 1, |cluster, seed| {
+        let mut trial = start(cluster, seed, Setup { keep: Keep::Tagged, ..plain_setup(3) })?;
+        (0..8).try_for_each(|_| trial.run.save_to_all_tiers())?;
+        trial.rest(PROTECT_WITHIN)?;
+        assert_eq!(trial.run.oracle.on_two_disks().len(), 2, "the tagged step and the newest one");
+        trial.run.job.kill();
+        trial.lose(0);
+        trial.restart()?;
+        (0..3).try_for_each(|_| trial.run.save_to_all_tiers())?;
+        trial.check_no_data_is_lost()
+    });
+}
+
+#[test]
 fn files_have_the_simulated_time_in_the_order_of_their_creation() {
     seeds::check(1, 1, |cluster, _| {
         os::sleep(Duration::from_secs(86_400));

@@ -56,6 +56,8 @@ pub struct Job {
     pub is_strict: bool,
     /// The other ranks report the negative of rank 0's loss.
     pub has_loss_by_rank: bool,
+    /// The tag of the next save.
+    pub tag: Option<&'static str>,
     /// The user has set `slots`, so the ranks get no further ones.
     pub has_fixed_slots: bool,
     shard_bytes: usize,
@@ -141,6 +143,7 @@ impl Job {
             config,
             is_strict: false,
             has_loss_by_rank: false,
+            tag: None,
             has_fixed_slots: false,
             shard_bytes,
             ranks: Vec::new(),
@@ -199,12 +202,14 @@ impl Job {
             let number = rank.number;
             let bytes = rank.bytes;
             let last_save = rank.last_save.clone();
+            let tag = self.tag;
             let loss = loss.map(|it| if self.has_loss_by_rank && number > 0 { -it } else { it });
             rank.call(move |ckpt| {
                 os::sleep(Duration::from_micros(os::below(1000) as u64));
                 let model = Model::at(number, &sizes(bytes), step);
                 let mut request = model.request(step);
                 request.meta.metrics.extend(loss.map(|loss| (METRIC.into(), loss)));
+                request.meta.tags.extend(tag.map(String::from));
                 // SAFETY: without `overlap`, the model is read only during the call.
                 let save = unsafe { ckpt.save(request) }?;
                 *last_save.lock().unwrap() = Some(save.clone());

@@ -244,7 +244,9 @@ impl Run {
         self.oracle.save_begins(step);
         self.worlds.insert(step, self.job.config.world);
         self.has_only_resumed = false;
-        let is_best = self.setup.keep == Keep::Best && !self.has_best && os::below(2) == 0;
+        let has_one = matches!(self.setup.keep, Keep::Best | Keep::Tagged);
+        let is_best = has_one && !self.has_best && os::below(2) == 0;
+        self.job.tag = (is_best && self.setup.keep == Keep::Tagged).then_some("best");
         self.has_best |= is_best;
         if is_best || (self.setup.keep == Keep::Multiples && step.is_multiple_of(KEEP_EVERY)) {
             self.oracle.keep();

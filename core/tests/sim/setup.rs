@@ -28,6 +28,8 @@ pub enum Keep {
     Multiples,
     Pinned,
     Best,
+    /// One step has a tag.
+    Tagged,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -66,7 +68,7 @@ impl Setup {
         let has_parity = replicas == 1 && nodes > 2 && dice.once_in(5);
         let is_ram_tight = !is_large && dice.once_in(3);
         let disk_every = *dice.pick(&[1, 1, 1, KEEP_EVERY, 1001]);
-        let keeps = [Keep::None, Keep::Multiples, Keep::Multiples, Keep::Pinned, Keep::Best];
+        let keeps = [Keep::None, Keep::Multiples, Keep::Tagged, Keep::Pinned, Keep::Best];
         Self {
             nodes,
             nodes_min: match (has_parity, is_ram_tight) {

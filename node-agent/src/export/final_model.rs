@@ -10,11 +10,8 @@ use tierkeep::{
 use super::{Export, record::at};
 use crate::exit::print_line;
 
-/// Where the adapters name the script's hooks that run after the last save.
-const END_HOOKS: [&str; 2] = [
-    "trainer/state/stateful_callbacks/TrainerControl/tierkeep_end_hooks",
-    "lightning/tierkeep_per_rank/end_hooks",
-];
+/// The tag of the checkpoint with the model from after the last hook (`python/tierkeep/_job/final_model.py`).
+const FINAL_MODEL: &str = "tierkeep:final-model";
 
 pub(super) fn report(export: &Export<'_>, reader: &Reader) {
     let Ok(tree) = packed::unpacked_tree(&export.sources[0]) else { return };
@@ -56,12 +53,11 @@ pub(super) fn report(export: &Export<'_>, reader: &Reader) {
              --ckpt-convert-save FOLDER"
         ));
     }
-    if let Some(Value::Str(hooks)) = END_HOOKS.into_iter().find_map(|path| at(&tree, path))
-        && !hooks.is_empty()
-    {
+    if export.sources[0].manifest().meta.tags.iter().any(|tag| tag == FINAL_MODEL) {
+        let trained = step.saturating_sub(1);
         print_line(&format!(
-            "note: this is the model from before {hooks:?}. If that code changes the model, use the one \
-             that the script saves after training: a finished job can be started again for that"
+            "note: this is the final model, which hooks have changed after training. --step {trained} \
+             exports the model from before them"
         ));
     }
 }

@@ -65,9 +65,8 @@ impl LastModel {
     }
 
     fn export_from(&self, config: &Config, run: &Path, to: &Path) -> Result<()> {
-        let step = format!("--step={}", self.step);
-        // These are the weights that the Trainer's `save_model` would write.
-        let words = ["tierkeep", "export", &step, "--weights=model", "--to"];
+        // These are the weights that the Trainer's `save_model` would write, also if a hook has changed them.
+        let words = ["tierkeep", "export", "--weights=model", "--to"];
         let mut words = Vec::from(words.map(OsString::from));
         words.extend([to.join("").into(), run.into()]);
         let Ok(Cli { command: Command::Export(args), .. }) = Cli::try_parse_from(words) else {

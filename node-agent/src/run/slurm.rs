@@ -6,8 +6,8 @@
 //!   other steps have stopped too, or just before the job's time is up.
 //! - Slurm itself checks that the job is still running, so a cancelled job stays cancelled, and no job is
 //!   requeued twice.
-//! - A job is not requeued for ever if its starts save nothing. Slurm's `MaxBatchRequeue` does not count these
-//!   requeues. A preempted job is always requeued, and so is one whose run cannot be read.
+//! - A job is not requeued for ever if its starts save nothing. Slurm's `MaxBatchRequeue` does not count
+//!   these requeues. A preempted job is always requeued, and so is one whose run cannot be read.
 //! - If [`WARNING`] is ignored at the start, the batch script deals with it, and nothing happens here.
 
 use std::{
@@ -189,7 +189,8 @@ impl SlurmJob {
         if (self.starts as usize) < STUCK_STARTS {
             return false;
         }
-        let (job, (sender, answer)) = (self.clone(), mpsc::channel());
+        let job = self.clone();
+        let (sender, answer) = mpsc::channel();
         std::thread::spawn(move || sender.send(job.newest_checkpoint())); // A file server may hang.
         let Ok(Ok(newest)) = answer.recv_timeout(READ_WITHIN) else { return false };
         starts_without_a_step(self.starts, self.began_unix_ms, newest) as usize >= STUCK_STARTS
@@ -272,8 +273,8 @@ impl Running {
     }
 }
 
-/// How many of the job's `starts` have certainly saved no step, or 0 if this one has saved one. A start may end
-/// before it opens the run, but each one that has saved has used the number of an attempt.
+/// How many of the job's `starts` have certainly saved no step, or 0 if this one has saved one. A start may
+/// end before it opens the run, but each one that has saved has used the number of an attempt.
 fn starts_without_a_step(starts: u32, began_unix_ms: u64, newest: Option<Newest>) -> u32 {
     match newest {
         Some(newest) if newest.saved_unix_ms >= began_unix_ms => 0,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ import pytest
 import torch
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState
+from exports import exported, llama
 from lightning.pytorch.tuner import Tuner
 from lightning.pytorch.tuner.lr_finder import _LRFinder
 from test_transformers import Model, data
@@ -169,3 +171,58 @@ def test_ckpt_path_is_the_jobs_newest_file_or_a_repeat_or_an_error(run, tmp_path
             train(12, path)
     assert [train(steps, files / "step=2.ckpt", rollback_to=0)[0] for steps in (4, 6)] == [4, 6]
     assert "Lightning has loaded" not in caplog.text
+
+
+def test_finished_job_fails_for_a_hyperparameter_unless_the_same_command_may_vary_it(
+    run, monkeypatch
+):
+    def train(penalty: float, seed: int, batch: int = 1) -> None:
+        model, keeper = Counter(), tierkeep.lightning.CheckpointCallback(run)
+        torch.manual_seed(seed)
+        model.hparams.update(penalty=penalty, seed=seed)
+        lightning_trainer(run, 2, keeper).fit(model, torch.utils.data.DataLoader([0, 1], batch))
+
+    train(0.1, 71)
+    train(0.1, 72)
+    monkeypatch.setattr("sys.argv", ["train.py", "--seed=73"])
+    for edit, name in [((0.2, 71), "penalty"), ((0.1, 73), "seed"), ((0.1, 71, 2), "batch_size")]:
+        with pytest.raises(tierkeep.MismatchError, match=name):
+            train(*edit)
+    monkeypatch.setattr(os, "cpu_count", lambda: 999)
+    train(0.2, 71)
+
+
+def test_ckpt_path_that_the_run_has_outgrown_may_be_gone(run, tmp_path):
+    def train(steps: int) -> float:
+        keeper, model = tierkeep.lightning.CheckpointCallback(run), Counter()
+        lightning_trainer(run, steps, keeper).fit(model, rows(), ckpt_path=file)
+        return model.w.item()
+
+    file = tmp_path / "first.ckpt"
+    with pytest.raises(FileNotFoundError):
+        train(4)
+    (first := lightning_trainer(run, 2)).fit(Counter(), rows())
+    first.save_checkpoint(file)
+    assert train(4) == 4
+    file.unlink()
+    assert train(6) == 6
+
+
+def test_model_from_the_runs_own_output_is_no_other_experiment(run, tmp_path):
+    def train(source: Path, steps: int) -> None:
+        args = TrainingArguments(
+            f"{run}-out", max_steps=steps, save_steps=1, learning_rate=0.1, use_cpu=True,
+            lr_scheduler_type="constant", report_to="none", disable_tqdm=True,
+        )  # fmt: skip
+        model, row = type(llama()).from_pretrained(source), torch.tensor([1, 2, 3])
+        trainer = Trainer(model, args, train_dataset=[{"input_ids": row, "labels": row}])
+        trainer.train(tierkeep.transformers.CheckpointCallback(run, keep_last=1).newest(trainer))
+
+    llama().save_pretrained(base := tmp_path / "base")
+    llama(initializer_range=0.5).save_pretrained(other := tmp_path / "other")
+    train(base, 2)
+    train(Path(f"{run}-out/checkpoint-1"), 3)
+    train(exported(run), 4)
+    train(base, 4)
+    with pytest.raises(tierkeep.MismatchError, match="the model has changed"):
+        train(other, 5)

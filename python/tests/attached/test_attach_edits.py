@@ -29,13 +29,17 @@ def described(world_size: int = 1, module: str = "trl.trainer", **values: Any) -
 def logged(run, caplog, capsys) -> Any:
     """Returns what a resume with the arguments `now` logs or prints."""
 
-    def resume(before: Any, now: Any, is_finished: bool = True) -> str:
+    def resume(before: Any, now: Any, is_finished: bool = True, check_state: bool = True) -> str:
         caplog.clear()
+        ckpt = checking if check_state else lenient
         changed = arguments.changes(arguments.stored(before), now)
         edits.report(ckpt, 8, changed.values(), is_finished=is_finished)
         return "".join(caplog.messages) + capsys.readouterr().err
 
-    with tierkeep.Checkpointer(run) as ckpt:
+    with (
+        tierkeep.Checkpointer(run) as checking,
+        tierkeep.Checkpointer(run.with_name("lenient"), check_state=False) as lenient,
+    ):
         yield resume
 
 
@@ -55,19 +59,19 @@ def test_unchanged_command_has_no_changes(logged) -> None:
     assert not arguments.changes(None, described(**now))
 
 
-def test_known_arguments_and_numbers_are_refused_and_others_named(logged) -> None:
+def test_every_argument_is_refused_except_a_seed_that_may_be_drawn(logged) -> None:
     for module, name, values in [
         ("trl", "beta", (1, 2)),
         ("trl", "loss_type", "ab"),
         ("trl", "new", (1, 2)),
         ("job", "log_std_init", (1, 2)),
+        ("job", "project", "ab"),
     ]:
         with pytest.raises(tierkeep.MismatchError, match=name):
             logged(*(described(1, module, **{name: value}) for value in values))
-    for module, name, values in [("trl", "seed", (1, 2)), ("job", "project", "ab")]:
-        before, now = (described(1, module, **{name: value}) for value in values)
-        assert "No step is left" in logged(before, now)
-        assert name in logged(before, now, is_finished=False)
+    before, now = (described(seed=value) for value in (71, 72))
+    assert "No step is left" in logged(before, now)
+    assert "seed" in logged(before, now, is_finished=False)
 
 
 def test_change_that_may_be_no_edit_is_named_only_if_no_step_is_left(logged) -> None:
@@ -96,13 +100,13 @@ def test_every_hyperparameter_is_named(logged) -> None:
     }
     for name, pair in pairs.items():
         before, now = (arguments.of_unknown("model", {name: value}) for value in pair)
-        assert f"model.{name}" in logged(before, now)
+        assert f"model.{name}" in logged(before, now, check_state=False)
 
 
 def test_strings_are_neither_shown_nor_stored(logged) -> None:
     before = arguments.of_unknown("m", {"login": "hf_first", "loss": {"beta": 0.1}})
     now = arguments.of_unknown("m", {"login": "hf_second", "loss": {"beta": 0.5}})
-    assert ": m.login, m.loss.beta (0.1 -> 0.5). " in logged(before, now)
+    assert ": m.login, m.loss.beta (0.1 -> 0.5). " in logged(before, now, check_state=False)
     assert "hf_" not in str(now)
 
 

@@ -336,6 +336,12 @@ def test_finished_job_that_fails_later_keeps_its_results(run: Path) -> None:
     assert sorted(stored(run.with_name("copy")).rglob("*")) == expected
 
 
+def test_final_model_in_the_project_is_a_result_and_an_older_model_is_not(run: Path) -> None:
+    torch.save({}, run.with_name("other.ckpt"))
+    start(run, LIGHTNING + "\ntrainer.save_checkpoint('final.ckpt')\n")
+    assert sorted(os.listdir(stored(run))) == ["final.ckpt", "logs", "out"]
+
+
 @pytest.mark.long
 def test_lightning_stores_only_its_own_folders_of_a_project(run: Path) -> None:
     start(run, LIGHTNING, 143, SIGNAL="15")

@@ -151,6 +151,33 @@ def test_generation_settings_of_the_base_survive_a_resume(run, tmp_path):
     assert written.items() >= settings.to_diff_dict().items()
 
 
+def test_generation_settings_pass_unchanged_through_a_chain_of_runs(run, tmp_path):
+    llama().save_pretrained(source := tmp_path / "base")
+    bias = [[[5], float("-inf")]]
+    transformers.GenerationConfig(eos_token_id=[2, 9], sequence_bias=bias).save_pretrained(source)
+    for stage in (tmp_path / "first", tmp_path / "second", run):
+        model = llama()
+        if stage.name == "first":
+            model.generation_config.bos_token_id = 5
+        with tierkeep.Checkpointer(stage, init_from=source) as ckpt:
+            ckpt.restore(state := {"model": model})
+            ckpt.save(1, state)
+        source = stage
+    written = json.loads((exported(run) / "generation_config.json").read_text())
+    expected = {"eos_token_id": [2, 9], "bos_token_id": 5, "sequence_bias": bias}
+    assert written.items() >= expected.items()
+
+
+@pytest.mark.parametrize("text", ["", '{"eos_token_id": 2,}', "```\n{}\n```", "[]"])
+def test_unreadable_generation_settings_fail_the_export(run, tmp_path, text):
+    llama().config.save_pretrained(base := tmp_path / "base")
+    (base / "generation_config.json").write_text(text)
+    save(run, {"model": llama()})
+    done = export(run, f"{tmp_path}/out/", f"--config={base}")
+    assert done.returncode == 2
+    assert "generation_config.json" in done.stderr
+
+
 @pytest.mark.parametrize("is_loaded", [True, False])
 def test_generation_settings_that_the_script_has_cleared_stay_so(run, tmp_path, is_loaded):
     model = llama()

@@ -360,6 +360,18 @@ def test_skip_shortens_a_run_of_epochs_and_may_not_pass_its_end(run):
         assert counted(run, None, back="2:skip=2", **how) == epoch[:2] + epoch[1:]
 
 
+@pytest.mark.parametrize("at", [0, 2, 6])
+@pytest.mark.parametrize("drops_skip", [False, True])
+def test_skip_outlasts_starts_that_save_nothing_and_lack_the_request(run, at, drops_skip):
+    counted(run, 6)
+    for back in (f"{at}:skip=3", None):
+        with tierkeep.Checkpointer(run) as ckpt:
+            ckpt.loop({"seen": []}, 7, data=range(10), rollback_to=back)
+    expected = [*range(7)] if drops_skip else [*range(at), *range(at + 3, 10)]
+    assert counted(run, 7, back=at if drops_skip else None) == expected
+    assert counted(run, 8)[-1] == (expected[-1] + 1) % 10
+
+
 def test_restart_of_a_branch_repeats_the_request_as_it_was_given(run, tmp_path, capfd):
     counted(run, 6)
     branch = {"resume_from": str(run), "resume_step": 4}

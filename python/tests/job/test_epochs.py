@@ -50,6 +50,8 @@ def test_each_epoch_has_every_row_and_one_end_whatever_the_batches(run, caplog, 
     steps = []
     may_repeat = collections.Counter()
     for stop in (choose.randint(1, 6), choose.randint(1, 12), choose.randint(1, 3), None):
+        if steps and steps[-1][0] == 2 and steps[-1][2]:
+            break  # A finished run refuses another batch size.
         size = choose.choice((2, 3, 4, 8))
         sampler = DistributedSampler(rows, 1, 0) if is_dealt else None
         loader = create(rows, size, shuffle=not is_dealt, sampler=sampler)

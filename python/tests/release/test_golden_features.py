@@ -118,7 +118,7 @@ def test_stored_metrics_added_after_the_save_are_readable(tmp_path: Path) -> Non
         assert_resumes(ckpt, 0, 3)
         for step in (4, 5):
             ckpt.save(step, state(0, step), metrics={"val": 0.3}).wait("disk")
-    assert [info.step for info in tierkeep.Checkpointer(run).steps()] == [1, 5]
+    assert [info.step for info in tierkeep.Checkpointer(run).steps()] == [1, 3, 5]  # 3 has a tag.
     np.testing.assert_equal(tierkeep.load(run, 1), state(0, 1))
 
 

@@ -95,6 +95,30 @@ def test_what_training_changes_is_no_edit(run, has_record, monkeypatch, caplog):
     assert caplog.messages == []
 
 
+def test_finished_run_fails_for_each_recorded_difference(run, tmp_path):
+    def train(total=2, kind=torch.optim.SGD, base=1.0, batch=2, accumulate=1):
+        model = sgd()["model"]
+        torch.save({"w": torch.full([1], base, dtype=torch.float64)}, source := tmp_path / "w.pt")
+        if base == 0:
+            source.unlink()
+        state = {"model": model, "optimizer": kind(model.parameters(), 1.0)}
+        data = torch.utils.data.DataLoader(range(64), batch)
+        with tierkeep.Checkpointer(run, init_from=source) as ckpt:
+            for _ in ckpt.loop(state, total, data=data, accumulate=accumulate):
+                step(state)
+        return model["w"].item()
+
+    assert [train(), train(), train(base=0), train(batch=1, accumulate=2)] == [3] * 4
+    for edit, name in [
+        ({"kind": torch.optim.Adam}, "class of optimizer SGD -> Adam"),
+        ({"base": 2.0}, "content of init_from"),
+        ({"batch": 4}, "batch size 2 -> 4"),
+    ]:
+        with pytest.raises(tierkeep.MismatchError, match=name):
+            train(**edit)
+    assert [train(3, batch=4, base=2.0), train(3, batch=4, base=2.0)] == [4, 4]
+
+
 def test_optimizer_that_training_replaces_is_no_edit(run):
     def train(run: Path, total: int) -> float:
         state = sgd(4.0 if (tierkeep.latest_step(run) or 0) >= 2 else 1.0)

@@ -10,6 +10,7 @@ import pytest
 import torch
 from agents import COMMAND
 from polling import until
+from seeds import SEED
 
 import tierkeep
 from tierkeep._run import _schedule
@@ -274,3 +275,23 @@ def test_loss_that_requires_grad_is_accepted_as_a_metric_without_warning(run):
     finally:
         torch.set_warn_always(False)
     assert [info.metrics for info in tierkeep.steps(run)] == [{"loss": 0.5}]
+
+
+@pytest.mark.parametrize("in_bucket", [False, True])
+def test_newest_step_with_each_tag_is_kept_through_restarts(run, in_bucket):
+    draw, newest, step = random.Random(SEED), {}, 0
+    place = f"file://{run}" if in_bucket else run
+    keeps = {"object_keep_last": 1} if in_bucket else {"keep_last": 1, "disk_every": 1000}
+    for _ in range(3):
+        with tierkeep.Checkpointer(place, **keeps) as ckpt:
+            ckpt.restore({"n": 0})
+            for _ in range(6):
+                step += 1
+                tags = draw.sample(["best", "epoch", "ema"], draw.choice([0, 0, 1, 2]))
+                if draw.random() < 0.5:  # The tags follow an evaluation.
+                    ckpt.save(step, {"n": step})
+                ckpt.save(step, {"n": step}, tags=tags)
+                newest |= dict.fromkeys(tags, step)
+        assert durable(place) == sorted({*newest.values(), step})
+    subprocess.run([COMMAND, "gc", place, "--keep-last", "1"], check=True, capture_output=True)
+    assert durable(place) == sorted({*newest.values(), step})

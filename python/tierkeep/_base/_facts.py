@@ -6,6 +6,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+#: Follows a tag that is a framework's name for its checkpoint, and so does not keep that.
+NAMED = "tierkeep:named"
+
 
 @dataclass(frozen=True, slots=True)
 class Restored:

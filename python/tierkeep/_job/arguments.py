@@ -4,7 +4,7 @@
 
 - Only a library's argument that is known not to change the weights is skipped (`fields.py`). If no
   step is left, every other change is named.
-- A refusal needs an argument that is known to change them, or a number in `TrainingArguments`.
+- A change refuses a finished job, unless an unchanged command may have caused it.
 - An argument counts only if both starts have recorded it, so an upgrade may add or remove some.
 - It is unchanged if both have one of its descriptions. The first one is the value.
 - Strings are never logged, and only a 16-bit checksum is stored. Even that would help to guess a
@@ -33,7 +33,7 @@ from tierkeep._job.parts import HasParts, parts_of
 from tierkeep._state._script import Inputs
 
 _PREFIX = "argument "
-_HARDWARE = "(hardware)"
+_HARDWARE, _CORES = "(hardware)", "(cores)"
 #: Begins the checksum that stands for a value with strings.
 _HIDDEN = "#"
 #: Deeper or longer values are data, and not arguments.
@@ -67,7 +67,9 @@ def of_unknown(name: str, value: Any) -> Arguments:
     """An argument that a script has defined. Each entry of a nested config is one argument."""
     entries = _entries(value)
     if entries is None or name.count(".") >= _DEPTH_MAX:
+        is_drawn = type(value) is int and value == torch.initial_seed() and _may_be_drawn(value)
         effect = Effect.INCIDENTAL if _looks_incidental(value) else Effect.UNKNOWN
+        effect = Effect.DOUBTFUL if is_drawn else effect
         return {name: Argument([_describe(value)], effect)}
     # This changes if an entry is added or removed.
     found = {name: Argument([_checksum(sorted(entries))], Effect.INCIDENTAL)}
@@ -87,7 +89,9 @@ def of_trainer(args: Any) -> Arguments:
         if effect is None or _CREDENTIAL.search(name):
             continue
         is_number = isinstance(value, numbers.Real)
-        if effect is Effect.UNKNOWN and is_number and name not in fields.SEEDS:
+        if name in fields.SEEDS:
+            effect = Effect.DOUBTFUL if _may_be_drawn(value) else effect
+        elif effect is Effect.UNKNOWN and is_number:
             effect = Effect.SCALED
         elif effect is Effect.UNKNOWN and _looks_incidental(value):
             effect = Effect.INCIDENTAL
@@ -101,9 +105,13 @@ def of_trainer(args: Any) -> Arguments:
 
 
 def of_hardware(world_size: int, device: torch.device) -> Arguments:
-    """What `Effect.SCALED` depends on."""
+    """What a script may compute its arguments from."""
     kind = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
-    return {_HARDWARE: Argument([f"{world_size} x {kind}"], Effect.INCIDENTAL)}
+    cores = f"{len(os.sched_getaffinity(0))} of {os.cpu_count()}"
+    return {
+        _HARDWARE: Argument([f"{world_size} x {kind}"], Effect.INCIDENTAL),
+        _CORES: Argument([cores], Effect.INCIDENTAL),
+    }
 
 
 def stored(live: Arguments) -> Inputs:
@@ -120,11 +128,14 @@ def changes(saved: Inputs | None, live: Arguments) -> dict[str, Change]:
             is_hidden = before[0].startswith(_HIDDEN) or now[0].startswith(_HIDDEN)
             texts[name] = name if is_hidden else f"{name} ({before[0]} -> {now[0]})"
     has_moved = texts.pop(_HARDWARE, None) is not None
+    has_other_cores = texts.pop(_CORES, None) is not None
     found = {}
     for name, text in texts.items():
         effect = live[name].effect
         if effect is Effect.SCALED:
             effect = Effect.INCIDENTAL if has_moved else Effect.TRAINING
+        elif effect is Effect.UNKNOWN and (has_moved or has_other_cores):
+            effect = Effect.DOUBTFUL
         found[name] = Change(text, effect)
     return found
 
@@ -169,6 +180,11 @@ def _looks_incidental(value: Any) -> bool:
     items = value[:_ITEMS_MAX] if isinstance(value, list | tuple) else [value]
     strings = (str(item) for item in items if isinstance(item, str | os.PathLike))
     return any(map(_LOOKS_INCIDENTAL.search, strings))
+
+
+def _may_be_drawn(seed: Any) -> bool:
+    """A script without a seed draws a new one at each start. One on the command line is meant."""
+    return not any(word.rpartition("=")[2] == str(seed) for word in sys.argv[1:])
 
 
 def _unresolved(value: Any) -> Any:

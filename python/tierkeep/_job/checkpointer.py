@@ -821,7 +821,8 @@ class Checkpointer:
             state: The state to save. Pass the same tree each time.
             metrics: Numbers to store with the checkpoint, by name. Entries whose value is None are
                 left out.
-            tags: Strings to store with the checkpoint.
+            tags: Strings to store with the checkpoint. The newest step with each tag is kept, and
+                goes to all tiers. Pass the same tags on all ranks.
 
         Raises:
             InvalidError: A value in the state cannot be stored, and the message has its path. You

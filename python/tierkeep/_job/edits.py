@@ -38,6 +38,10 @@ class Effect(enum.IntEnum):
     #: `TRAINING` on the same hardware, and `INCIDENTAL` on other hardware.
     SCALED = enum.auto()
     UNKNOWN = enum.auto()
+    #: `TRAINING`, but it is named only if no step is left.
+    UNNAMED = enum.auto()
+    #: An unchanged command may have caused it, as with a seed that is drawn, or on another machine.
+    DOUBTFUL = enum.auto()
     #: Unknown, and common without an edit. It is named only if no step is left.
     INCIDENTAL = enum.auto()
 
@@ -52,13 +56,14 @@ def report(job: HasParts, step: int, changed: Iterable[Change] = (), *, is_finis
     `changed` has the other settings.
 
     Raises:
-        MismatchError: no step is left, and a change is known to affect the weights.
+        MismatchError: no step is left, and the script or its command has changed.
     """
     run, restorer, *_ = parts_of(job)
     if is_finished:
-        named = [*changed, *(Change(text, Effect.TRAINING) for text in restorer.new_settings.edits)]
+        found = [*restorer.new_settings.edits, *restorer.sources.edits]
+        named = [*changed, *(Change(text, Effect.TRAINING) for text in found)]
     else:
-        named = [it for it in changed if it.effect is not Effect.INCIDENTAL]
+        named = [it for it in changed if it.effect not in (Effect.INCIDENTAL, Effect.UNNAMED)]
     if not named:
         return
     texts, effects = [it.text for it in named], {it.effect for it in named}
@@ -71,7 +76,7 @@ def report(job: HasParts, step: int, changed: Iterable[Change] = (), *, is_finis
         f". No step is left to train in {run.name}, so the only result is the old model. For a new "
         f"experiment, {new_run(job)}"
     )
-    if Effect.TRAINING in effects and restorer.facts.policy.check_state:
+    if effects - {Effect.DOUBTFUL, Effect.INCIDENTAL} and restorer.facts.policy.check_state:
         raise MismatchError(f"{text}. To get the old model, set TIERKEEP_CHECK_STATE=0", texts)
     if run.rank == 0:
         logger.warning("%s", text)
@@ -94,7 +99,8 @@ class Untrained:
     def resumed(self, step: int) -> None:
         """Call it after the restore."""
         self._resumed = step
-        if parts_of(self._job).restorer.new_settings.edits:
+        restorer = parts_of(self._job).restorer
+        if restorer.new_settings.edits or restorer.sources.edits:
             atexit.register(self._at_exit)
 
     def take(self) -> Callable[[], None]:
@@ -134,6 +140,12 @@ def skip_source(
     """The job resumes from the run, and not from `path`. See `Sources.skip`."""
     record = record_of(job, resumed)
     parts_of(job).restorer.sources.skip(option, path, resumed.step, record, is_newest)
+
+
+def leave_best(job: HasParts) -> None:
+    """The job is a branch, and drops the trainer's record of its parent's best model."""
+    if (branch := parts_of(job).restorer.branch) is not None:
+        branch.report_own_best()
 
 
 def expect(job: HasParts, *, is_tuned: bool, adds_groups: bool) -> None:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from tierkeep._job import arguments, edits, inputs
+from tierkeep._job import arguments, edits, inputs, own_output
 from tierkeep._job.arguments import Arguments
 from tierkeep._job.parts import HasParts, parts_of
 from tierkeep._restore._request import Request
+from tierkeep._state._script import Record
 from tierkeep._tierkeep import Found
 
 
@@ -16,8 +17,9 @@ class Experiment:
     same trainer may have others, but each start of the script begins with the first.
     """
 
-    def __init__(self, model: Any, given: Arguments) -> None:
-        self._of_model = inputs.of_model(model)
+    def __init__(self, model: Any, given: Arguments, output_dir: str | None = None) -> None:
+        self._of_model, self._output_dir = inputs.of_model(model), output_dir
+        self._sampled = list(inputs.sampled(model))
         self._of_data: dict[str, list[str]] = {}
         self.arguments = given
         self.is_first = True
@@ -41,6 +43,8 @@ class Experiment:
         """
         restorer, record = parts_of(job).restorer, edits.record_of(job, found)
         saved = record.inputs if record else None
+        if record and saved and self._is_own_output(job, record, saved.get(inputs.MODEL, [])):
+            self._of_model = {kind: saved.get(kind, now) for kind, now in self._of_model.items()}
         of_model = dict(self._of_model)
         if how.expects_other_model:
             del of_model[inputs.MODEL]
@@ -53,6 +57,15 @@ class Experiment:
         self._limits = edits.with_limit([*(earlier or ()), *self._limits], str(limit))
         described = self._of_model | self._of_data | arguments.stored(self.arguments)
         restorer.script.record_inputs(described | {edits.LIMITS: self._limits})
+
+    def _is_own_output(self, job: HasParts, record: Record, began_with: list[str]) -> bool:
+        source, *_, checksum = described = self._of_model[inputs.MODEL]
+        if not began_with or not set(described).isdisjoint(began_with):
+            return False
+        folder, began = self._output_dir, record.named
+        if folder and began and own_output.is_in_folder(source, folder, began.began_unix_ms):
+            return True
+        return own_output.is_a_step(job, self._sampled, checksum)
 
     def report(self, job: HasParts, step: int, *, is_finished: bool, is_beyond_limit: bool) -> None:
         """After `compare` and the restore. See `edits.report`."""

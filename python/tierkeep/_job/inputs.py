@@ -46,12 +46,22 @@ def _origin(model: Any) -> list[str]:
     configs = (getattr(module, "config", None) for module in model.modules())
     sources = (getattr(config, "name_or_path", None) for config in configs)
     source = os.path.normpath(str(next(filter(None, sources), type(model).__name__)))
-    matrices = [one for one in model.parameters() if _is_array(one) and one.dim() > 1]
-    if not matrices:  # They are sharded.
+    if not (matrices := sampled(model)):  # They are sharded.
         return [source, os.path.basename(source)]
+    return [source, checksum(matrices.values())]
+
+
+def sampled(model: Any) -> dict[str, Any]:
+    """The weights that stand for a model, by name."""
+    matrices = [row for row in model.named_parameters() if _is_array(row[1]) and row[1].dim() > 1]
     # Adapters and a new head are random, and related models may share their embedding.
-    loaded = [one for one in matrices if not one.requires_grad] or matrices
-    return [source, _digest(map(_sample, loaded[len(loaded) // 3 :][:_TENSORS]))]
+    loaded = [row for row in matrices if not row[1].requires_grad] or matrices
+    return dict(loaded[len(loaded) // 3 :][:_TENSORS])
+
+
+def checksum(matrices: Iterable[Any]) -> str:
+    """Of the result of `sampled`."""
+    return _digest(map(_sample, matrices))
 
 
 def _adapters(model: Any) -> list[str]:
@@ -106,6 +116,7 @@ def check(job: HasParts, record: Record | None, live: Inputs) -> list[edits.Chan
         if kind.startswith(_SETTING):
             if _may_be_secret(before[0]) or _may_be_secret(now[0]):
                 change = f"the {kind} has changed: {run.name} has another string"
+            changed.append(edits.Change(f"the {kind} of the model", edits.Effect.UNNAMED))
             change += ". It resumes anyway: give a new experiment a run path of its own"
         elif kind == DATA and run.advisor.way_in is not WayIn.ATTACHED:
             effect = edits.Effect.INCIDENTAL if is_resized else edits.Effect.TRAINING

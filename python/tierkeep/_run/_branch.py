@@ -11,7 +11,9 @@ That checkpoint takes the place of the run's own, so every way in restores it as
 
 from __future__ import annotations
 
+import logging
 import os
+import shlex
 
 from tierkeep._base import _advice, _status
 from tierkeep._base.settings._address import is_url, run_key
@@ -20,6 +22,8 @@ from tierkeep._state._script import Parent
 from tierkeep._tierkeep import Found, Reader
 from tierkeep._weights import _formats
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
+
+logger = logging.getLogger("tierkeep")
 
 
 def is_of_other_tool(source: str) -> bool:
@@ -78,6 +82,16 @@ class Branch:
                 _status.report(f"{session.name} branches from step {found.step} of {self._source}")
         self.reader, self.found = reader, found
         return found
+
+    def report_own_best(self) -> None:
+        """For a trainer that had a best model. Without a step, the user may mean to continue."""
+        if self._step is None and self._session.is_first:
+            logger.warning(
+                "a branch chooses its best model only among its own steps. To continue the run "
+                "with its best model instead, copy it with `tierkeep restore %s --all --to "
+                "NEW_PATH`, and train there. For a branch, pass resume_step",
+                shlex.quote(self._source),
+            )
 
     def parent(self, step: int) -> Parent:
         """For the branch's checkpoints."""

@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from tierkeep._base import _status
 from tierkeep._run import _abort
@@ -148,6 +149,15 @@ class Closer:
         end = End(self._restorer.newest_step, calls, attempted, is_dropped)
         self._restorer.checks.run(Check.ended, end)
 
+    def save_for_readers(
+        self, step: int, saved: int, state: Any, metrics: Any, tags: Sequence[str] = ()
+    ) -> None:
+        """Saves a `step` that `load` and `export` get. A start resumes from `saved` instead."""
+        if self.saves.newest is not None:  # No tier may skip that one.
+            self._session.handle.end_with(saved)
+            self._session.promote(saved)
+        self._saver.save(step, state, metrics, [*left_tags(saved), *tags])
+
     def save_left_step(self) -> None:
         """Before a clean close: stores a last step that is not saved, only for readers.
 
@@ -161,11 +171,7 @@ class Closer:
         try:
             if (left := self.left_step.take(self._restorer.newest_step, saved)) is None:
                 return
-            # No tier may skip the step that the run resumes from.
-            if self.saves.newest is not None:
-                session.handle.end_with(saved)
-                session.promote(saved)
-            self._saver.save(left.step, left.state(), left.metrics, left_tags(saved))
+            self.save_for_readers(left.step, saved, left.state(), left.metrics)
         except FencedError:
             return  # The newer start stores its own steps.
         except (InvalidError, RuntimeError) as error:  # The script may have freed its model since.

@@ -45,6 +45,8 @@ class NewSettings:
         self.is_tuned = False
         #: Describes the edits that the last restore has found, unless the hardware explains them.
         self.edits: list[str] = []
+        #: Whether the last restored checkpoint was saved by other ranks, or on other devices.
+        self.has_moved = False
 
     def look(self, state: Any) -> None:
         """Call it before each restore."""
@@ -52,7 +54,8 @@ class NewSettings:
             self._starts.note(state)
         for tuning in self._starts.tunings(state):
             self._hardware.setdefault(_DEVICE, tuning.device())
-            self._script.record_settings(tuning.of_script() | self._hardware, replaces=False)
+            settings = tuning.of_script() | _class_of(tuning) | self._hardware
+            self._script.record_settings(settings, replaces=False)
 
     def restored(
         self, state: Any, record: Values, *, applies: bool | None, constants: Collection[str] = ()
@@ -66,7 +69,7 @@ class NewSettings:
         """
         tunings = self._starts.tunings(state)
         before = {name: record.get(name, now) for name, now in self._hardware.items()}
-        has_moved = before != self._hardware
+        self.has_moved = has_moved = before != self._hardware
         hardware, self.edits = self._hardware, []
         for tuning in tunings:
             one = _Comparison(tuning, record, constants, applies, self.is_tuned, has_moved)
@@ -74,7 +77,10 @@ class NewSettings:
             if self._logs:
                 one.log(line)
             self.edits += one.edits()
-            self._script.record_settings(one.to_record(), replaces=True)
+            for path, now in (kind := _class_of(tuning)).items():
+                if record.get(path, now) != now and not has_moved:
+                    self.edits.append(f"the class of {tuning.path} {record[path]} -> {now}")
+            self._script.record_settings(one.to_record() | kind, replaces=True)
             if one.keeps_old_schedule:
                 hardware = before  # The next start must decide in the same way.
         if tunings:
@@ -236,6 +242,10 @@ class _Comparison:
 
     def _is_blocked(self, path: str) -> bool:
         return not self._may_replay and self._tuning.needs_replay(path)
+
+
+def _class_of(tuning: Tuning) -> Values:
+    return {f"{tuning.path}/(class)": tuning.class_name}
 
 
 def _how_to_force() -> str:

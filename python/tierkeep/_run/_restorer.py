@@ -546,7 +546,13 @@ class Restorer:
                 # A later start may have the same request with `resume_step`.
                 self.script.record_rollbacks([str(rollback_to.for_branch())])
         self._resume_from(found)
-        self.skipped_steps = self._steps_to_skip(rollback_to) if self.goes_back else 0
+        owed = self._session.handle.steps_to_skip() if self.can_skip else 0
+        self.skipped_steps = self._steps_to_skip(rollback_to) if self.goes_back else owed
+        if self.skipped_steps and not self.goes_back and self._session.rank == 0:
+            _status.report(
+                f"the last start has gone back to step {self.newest_step}, so this one skips the "
+                f"data of {owed} steps too. To skip none, use {_advice.go_back(self.newest_step)}"
+            )
         self.owes_first_step = self.is_parent(found) or self.skipped_steps > 0
         return found
 

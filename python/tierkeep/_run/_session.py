@@ -21,6 +21,7 @@ from __future__ import annotations
 import logging
 import os
 import random
+import shlex
 import shutil
 import socket
 import threading
@@ -260,7 +261,15 @@ class Session:
             logger.warning("waiting for this node's agent: nothing listens at %s yet", agent)
         node = numa.node_for(()) if self._numa_node is None else self._numa_node
         given = {**self._given, "numa_node": node}
-        handle = Handle(self._path, given, self.allow_pickle, self.devices)
+        try:
+            handle = Handle(self._path, given, self.allow_pickle, self.devices)
+        except InvalidError as error:
+            if os.path.isdir(f"{self.name}/attempts") and not os.access(self.name, os.W_OK):
+                raise InvalidError(
+                    f"{error}. To continue this run at another path, with its best model, copy it "
+                    f"with `tierkeep restore {shlex.quote(self.name)} --all --to NEW_PATH`"
+                ) from None
+            raise
         arguments = (handle.events(), self.callbacks, self.advisor, self.rank, self.world_size)
         self._dispatcher = threading.Thread(
             None, dispatch, "tierkeep-events", arguments, daemon=True

@@ -33,6 +33,8 @@ class Sources:
 
     def __init__(self, session: Session, script: Script) -> None:
         self._session, self._script = session, script
+        #: Describes an `init_from` whose file has changed since the run began with it.
+        self.edits: list[str] = []
 
     def begin_with(self, path: str) -> None:
         """The job loads `path`."""
@@ -56,9 +58,15 @@ class Sources:
         Raises:
             InvalidError: `path` is newly named.
         """
-        session, earlier = self._session, record.named if record else None
+        session, earlier, self.edits = self._session, record.named if record else None, []
         self._script.continue_record(record)
         if earlier is not None and _checksum(_normal(path)) in earlier.first + earlier.last:
+            # Only this source has no reason to change while the job runs.
+            if option == "init_from" and len(earlier.first) > 1:
+                described = self._describe(path)
+                if not {*described} <= {*earlier.first, *earlier.last}:
+                    self.edits = [f"the content of init_from={path!r}"]
+                    self._script.record_named(self._script.named._replace(last=described))
             return
         described = self._describe(path)
         is_repeat = earlier is not None and not set(described).isdisjoint(

@@ -123,6 +123,8 @@ class Record(NamedTuple):
     gradients: Any = None
     #: The stored tree of `Metrics.to_save`.
     metrics: Any = None
+    #: `Models.records`, as JSON.
+    models: str = "[]"
 
     def settings(self) -> Values:
         """`values`, with the number of ranks that they were chosen for."""
@@ -212,6 +214,7 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
             loop=fields.get("progress", fields.get("loop")),
             gradients=fields.get(_markers.GRADIENTS),
             metrics=fields.get("metrics"),
+            models=fields.get("models", "[]"),
             trainable=members.get("trainable"),
             source_files=members.get("source_files"),
             replaced=members.get("replaced"),

@@ -71,11 +71,10 @@ class Origin:
             )
             filling = _Filling(source, state, request, options._replace(grow=request.grow), where)
             filled = filling.run(threads)
-            files = _sources.generation_files(source.path) if isinstance(source, Weights) else {}
             for keys, live in _live.modules(state).items():
                 names = [at[-1] for at in filling.filled() if at[:-1] == keys]
                 if not isinstance(live, Trained):
-                    note_source(live, names, self.path, files)
+                    note_source(live, names, self.path, filling.generation_files(keys))
             return filled, filling.summary()
         except TierkeepError as error:
             add_note(error, f"(init_from={self.path!r})")
@@ -231,6 +230,14 @@ class _Filling:
             ModulePlan(context, module, keys).match(tree, included)
         if rows and included:
             self._unused += [key for key in found.unused if not key.endswith("num_batches_tracked")]
+
+    def generation_files(self, keys: Keys) -> dict[str, str]:
+        """Those of the model in the source from which the module at `keys` was filled."""
+        if isinstance(self._source, Weights):
+            return _sources.generation_files(self._source.path)
+        matched = [name for at, name in self._matched.items() if at[:-1] == keys]
+        names = self._view.inputs(matched) or _names(self._source)
+        return _sources.generation_files_of_run(_saved_at(self._source, ()), names)
 
     def _after_loader(self, keys: Keys, missing: list[str], unused: list[str]) -> None:
         paths = [(*keys, name) for name in missing]

@@ -12,6 +12,7 @@ from typing import Any
 
 from tierkeep._base._advice import some
 from tierkeep._state import _types
+from tierkeep._state._script import split_record
 from tierkeep._weights import _formats, _trees
 from tierkeep._weights._files import Weights, _Safetensors
 from tierkeep.errors import CheckpointNotFoundError, CorruptError, InvalidError, UnavailableError
@@ -29,6 +30,7 @@ _MODELS = (
 )
 _ADAPTERS = ("adapter_model.safetensors", "adapter_model.bin")
 _GENERATION = "generation_config.json"
+_CONFIGS = (_GENERATION, "config.json")
 _ENDINGS = (".safetensors", ".pt", ".pth", ".bin", ".ckpt", ".tar", ".npz", ".msgpack")
 
 
@@ -138,11 +140,25 @@ def generation_files(weights: str) -> dict[str, str]:
     no such settings.
     """
     files = {}
-    for name in (_GENERATION, "config.json"):
+    for name in _CONFIGS:
         # Only an export needs them, and `--config` can supply them there.
-        with contextlib.suppress(OSError, ValueError):
-            files[name] = json.dumps(json.loads(Path(weights).with_name(name).read_bytes()))
+        with contextlib.suppress(OSError):
+            files[name] = Path(weights).with_name(name).read_text("utf-8-sig", "replace")
     return files if _GENERATION in files else {}
+
+
+def generation_files_of_run(tree: Any, names: Collection[str]) -> dict[str, str]:
+    """The same for the model of a saved `tree` that has the tensors `names`. They include the files
+    that this model had from its own source (`node-agent/src/export/generation.rs`).
+    """
+    record = split_record(tree)[1]
+    for model in json.loads(record.models) if record else ():
+        at, own = f"{model['path']}/{model['inner']}", model.get("files", {})
+        if record and _GENERATION in own and any(name.startswith(at.lstrip("/")) for name in names):
+            earlier = {} if model.get("is_loaded") else (record.source_files or {}).get(at, {})
+            files = {f"source/{name}": text for name, text in earlier.items()}
+            return files | {name: own[name] for name in _CONFIGS}
+    return {}
 
 
 def read_json(path: str) -> Any:

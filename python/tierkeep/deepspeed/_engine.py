@@ -18,7 +18,7 @@ from deepspeed.runtime.checkpoint_engine.checkpoint_engine import (
     CheckpointEngine as _CheckpointEngine,
 )
 
-from tierkeep._base._facts import StepInfo
+from tierkeep._base._facts import NAMED, StepInfo
 from tierkeep._base.settings import _ignored
 from tierkeep._base.settings._retention import keeping
 from tierkeep._cluster.ranks.group import of_first_rank
@@ -285,7 +285,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         metric = self.ckpt.settings["metric"]  # The model's file has the keys of `client_state`.
         dicts = (state for state in files.values() if metric and isinstance(state, dict))
         metrics = next(({metric: state[metric]} for state in dicts if metric in state), None)
-        save = self.ckpt.save(step, tree, metrics=metrics, tags=[tag])
+        save = self.ckpt.save(step, tree, metrics=metrics, tags=[tag, NAMED])
         save.wait(self._level, self._timeout_s)
         self._saved = (step, tag)
         place = _files.Place(self._run, step) if _is_first_here() else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ from tierkeep._base.settings._checks import names
 from tierkeep._job import signals
 from tierkeep._job.checkpointer import Checkpointer
 from tierkeep._job.experiment import Experiment
+from tierkeep._job.patches import replaced, wrapped
 from tierkeep.lightning import _compat, _experiment, _host, _own_files, _steps, _tuner
 from tierkeep.lightning._loaders import Loaders
 from tierkeep.lightning._start import Options, Start
@@ -81,7 +83,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     Once the run has a checkpoint, `fit` resumes from that checkpoint, also if its argument
     `ckpt_path` is the same as before, or is the newest file of this job. If `ckpt_path` names
-    another file, `fit` raises an error. To train from that file, also pass `rollback_to=0`.
+    another file, `fit` raises an error. To train from that file, also pass `rollback_to=0`. A
+    file that the run's checkpoint replaces may be unreadable or gone.
 
     If you start a finished job again, it does not train. A job is finished if it has reached
     `max_steps` or `max_epochs`, or if `EarlyStopping` has stopped it. After any other stop, the
@@ -154,7 +157,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._start: Start | None = None
         self._training: Training | None = None
         self._loaders = Loaders()
-        self._patches = contextlib.ExitStack()
+        self._patches, self._reading = contextlib.ExitStack(), contextlib.ExitStack()
+        self._read_errors: list[Exception] = []
 
     @property
     def checkpointer(self) -> Checkpointer | None:
@@ -184,6 +188,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         trainer.callbacks = [_First(self), *others, self]
         if not trainer.fast_dev_run:
             self._loaders.follow(trainer)
+            around = functools.partial(_own_files.try_to_read, self._read_errors)
+            connector = _compat.checkpoint_connector(trainer)
+            self._reading.enter_context(wrapped(connector, "resume_start", around))
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         """Restores the newest checkpoint, because Lightning has now created everything."""
@@ -236,6 +243,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Waits until the newest checkpoint is on disk, and in the bucket where it goes there."""
+        if self._start is not None and self._training is not None and not self._is_cut_short:
+            with replaced(self._start.rest, begun=False):  # Its loops and loaders are taken apart.
+                self._training.final.store(self._start.state)
         self._end(trainer)
 
     def _end(self, trainer: Any) -> None:
@@ -262,6 +272,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             _compat.remove_signal_handlers(trainer)
         trainer.callbacks = [one for one in trainer.callbacks if not self._is_first(one)]
         self._patches.close()
+        self._reading.close()
         self._loaders.close()
         self._loaders = Loaders()
         return start
@@ -277,7 +288,10 @@ class _First(_host.Callback):  # type: ignore[misc]
         self.owner = owner
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
-        self.owner._earlier.file = _own_files.loaded(trainer)
+        owner = self.owner
+        owner._reading.close()
+        owner._earlier.file = _own_files.loaded(trainer, owner._read_errors)
+        owner._read_errors.clear()
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         if training := self.owner._training:

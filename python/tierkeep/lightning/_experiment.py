@@ -42,3 +42,5 @@ def note_data(experiment: Experiment, trainer: Any) -> None:
     has_state = trainer.datamodule is not None and trainer.datamodule.state_dict()
     if data is not None and not (has_state or trainer.reload_dataloaders_every_n_epochs):
         experiment.note_data(data)
+        size = {"batch_size": getattr(trainer.train_dataloader, "batch_size", None)}
+        experiment.arguments = arguments.of_known(size, Effect.SCALED) | experiment.arguments

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from tierkeep._base._facts import NAMED
 from tierkeep._base._notes import add_note
 from tierkeep._base.settings._checks import names
 from tierkeep._base.settings._retention import keeping
@@ -115,7 +116,7 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         _changes.undo_lost(known, note)
         step = max(int(checkpoint.get("global_step", 0)), known.newest_step + 1)
         tree = without_code(checkpoint, self._allow_pickle, self._warned)
-        save = known.ckpt.save(step, tree, tags=[os.path.basename(os.fspath(path))])
+        save = known.ckpt.save(step, tree, tags=[os.path.basename(os.fspath(path)), NAMED])
         known.durability.follow(save)
         storage.wait(save, self._level, self._timeout_s)
         # If `path` is a link, the checkpoint behind it also has another name, which stays.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -27,6 +28,8 @@ class Loaded(NamedTuple):
     path: str
     step: int
     mark: str | None
+    #: Why it could not be read. That matters only if the run has no checkpoint.
+    error: Exception | None = None
 
 
 def mark_of(destination: str | os.PathLike[str]) -> str:
@@ -34,8 +37,20 @@ def mark_of(destination: str | os.PathLike[str]) -> str:
     return hashlib.sha256(os.fsencode(run_key(os.fspath(destination)).rstrip("/"))).hexdigest()[:16]
 
 
-def loaded(trainer: Any) -> Loaded | None:
+def try_to_read(
+    errors: list[Exception], read: Callable[..., None], *args: Any, **more: Any
+) -> None:
+    """Goes around Lightning's read of `ckpt_path`. It loads nothing from a file that is unread."""
+    try:
+        read(*args, **more)
+    except Exception as error:  # Unpickling may raise anything.
+        errors.append(error)
+
+
+def loaded(trainer: Any, errors: list[Exception]) -> Loaded | None:
     """Call it first in `on_fit_start`, because a tuner loads a file of its own."""
+    if errors:
+        return Loaded(str(trainer.ckpt_path), 0, None, errors[0])
     # After a requeue Lightning itself chooses its file, which is from within a step.
     if not trainer.ckpt_path or trainer.ckpt_path == _compat.requeue_path(trainer):
         return None

@@ -62,9 +62,8 @@ class _Reporter:
         if ckpt is None or not trainer.is_global_zero:
             return
         self._results = _folder_of(trainer)
-        if self._results is not None:
-            options = self._keeper._options.of_run.get("storage_options")
-            results.begin(ckpt, step_of(trainer), *self._results, storage_options=options)
+        options = self._keeper._options.of_run.get("storage_options")
+        results.begin(ckpt, step_of(trainer), *self._results, storage_options=options)
 
     def end(self, hook: Callable[[Any, Any], None], trainer: Any, pl_module: Any) -> None:
         hook(trainer, pl_module)
@@ -85,18 +84,17 @@ class _Reporter:
         results.end(step_of(trainer), output, [path.resolve() for path in series])
 
 
-def _folder_of(trainer: Any) -> tuple[Path, results.Output] | None:
-    """`default_root_dir`, unless the checkpoints are elsewhere. None if the trainer writes no file.
+def _folder_of(trainer: Any) -> tuple[Path, results.Output]:
+    """`default_root_dir`, unless the checkpoints are elsewhere.
 
-    By default that is the working directory, of which only the trainer's own folders count.
+    By default that is the working directory, of which only the trainer's own folders count, and
+    the models that the script writes after training.
     """
     writers = writers_of(trainer)
     given = [one.dirpath for one in writers] + [one.log_dir for one in trainer.loggers]
     own = [Path(path).resolve() for path in given if path and "://" not in str(path)]
     is_remote = "://" in trainer.default_root_dir
     folder = Path.cwd() if is_remote else Path(trainer.default_root_dir).resolve()
-    if not own and folder == Path.cwd():
-        return None
     if own and not own[0].is_relative_to(folder):
         folder = own[0]
     for path in own:

@@ -131,6 +131,8 @@ class Start:
             self.rest, edits=Edits(trainer), is_of_parent=lambda: bool(self.job.facts.parent)
         ):
             self.restored = self.ckpt.restore(self.state, **how)
+        if self.job.facts.parent and any(writer.monitor for writer in writers_of(trainer)):
+            edits.leave_best(self.job)
         if self.restored is not None:
             # `train_dataloader` may split the rows with the script's random numbers.
             self._rng = Rng().state_dict()
@@ -143,6 +145,8 @@ class Start:
         """Raises if the restore has replaced a newly named `ckpt_path`."""
         writers = writers_of(self.trainer)
         if self.restored is None:
+            if file.error is not None:
+                raise file.error
             edits.begin_with(self.job, file.path)
             if step == 0 and self.job.facts.goes_back and self.trainer.is_global_zero:
                 _own_files.warn_if_own(file, writers)

@@ -11,7 +11,6 @@ import contextlib
 from collections.abc import Callable, Collection
 from typing import Any
 
-from tierkeep._job import overrides
 from tierkeep._job.patches import replaced
 from tierkeep._run.checks.base import Framework
 from tierkeep._state import _encoded, _markers
@@ -145,7 +144,6 @@ class LightningState:
             state = dump["callbacks"].get(_text(callback.state_key), {})
             state.update({name: getattr(callback, name, 0) for name in _WRITTEN})
         dump[_markers.PER_RANK] = {
-            **self._for_the_end(),
             "rank": self._trainer.global_rank,
             "loaders": self.loaders.state_dict(self.at_epoch_start),
             "metrics": self.metrics.state_dict(),
@@ -181,20 +179,6 @@ class LightningState:
         dump = without_code(dump, self._allow_pickle, self._warned)
         dump["callbacks"] = {_text(key): state for key, state in dump["callbacks"].items()}
         return dump
-
-    def _for_the_end(self) -> dict[str, Any]:
-        """The hooks that follow the last save, which `export` names."""
-        trainer, module = self._trainer, self._trainer.lightning_module
-        owners, pruning = [*trainer.callbacks, module], []
-        hooks = overrides.names(owners, "on_train_end", "on_fit_end")
-        is_last = trainer.should_stop or trainer.global_step == trainer.max_steps
-        if is_last and not self.at_epoch_start:
-            pruning = [
-                f"{type(one).__name__}.on_train_epoch_end"
-                for one in _compat.pruning_callbacks(trainer)
-            ]
-            hooks = pruning + overrides.names(owners, "on_train_epoch_end") + hooks
-        return {"end_hooks": ", ".join(hooks)}
 
     def load_state_dict(self, tree: dict[str, Any]) -> None:
         """Lets Lightning load the dict. Model and optimizers are already restored."""

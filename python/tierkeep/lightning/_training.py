@@ -14,6 +14,7 @@ from typing import Any
 
 from tierkeep._job import edits
 from tierkeep._job.decisions import Action
+from tierkeep._job.final_model import FinalModel
 from tierkeep._job.patches import replaced, wrapped
 from tierkeep._job.stop_rules import ATTRIBUTE
 from tierkeep.lightning import _best, _compat, _steps
@@ -31,6 +32,7 @@ class Training:
         if start.restored is not None:
             self.validations.put_best_back(trainer)
         self.updates = _steps.Updates()
+        self.final = FinalModel(start.job, trainer.lightning_module)
         #: Whether `trainer.should_stop` is set only because of a signal, with steps left.
         self.is_cut_short = False
         #: The newest step that `_look` has seen.
@@ -58,6 +60,8 @@ class Training:
 
     def _run(self, run: Callable[[], None]) -> None:
         run()
+        if self._keeper in self._trainer.callbacks:  # A tuner undoes its steps.
+            self.final.note(_steps.step_of(self._trainer))
         self._start.repeat_end(self._keeper, self._put_newest_back)
 
     def _end_batch(self, finish: Callable[[Any], None], data_fetcher: Any) -> None:
@@ -107,12 +111,16 @@ class Training:
         self._is_due |= is_last or action is Action.SAVE
         if not ends_epoch:
             self._save(may_skip=not (is_last or trainer.should_stop))
+            if is_last and not self.is_cut_short:  # The hooks at the end of the epoch follow.
+                self.final.note(step)
 
     def save_end(self) -> None:
         """Saves the end of the training, if it is the end of an epoch."""
         if _compat.ends_epoch(self._trainer):
             self._is_due = True
             self.save_epoch()
+        if not self.is_cut_short:
+            self.final.note(_steps.step_of(self._trainer))
         self._put_newest_back()
 
     def _put_newest_back(self) -> None:

@@ -204,7 +204,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
                 "pass rollback_to=0 to newest"
             )
         start.job.start(step if start.has_steps_left else 0)
-        self._training = Training(start, more, self._trainable_only, self._end)
+        self._training = Training(start, more, self._trainable_only, self._end, self)
         if step > start.step:  # The Trainer has loaded a checkpoint of its own.
             self._training.adopt(state)
         else:
@@ -279,6 +279,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
     ) -> None:
         """Waits until the newest checkpoint is on disk."""
+        self._running.store_final_model()
         self._end()
 
     def _end(self) -> None:
@@ -305,6 +306,6 @@ def _experiment_of(trainer: Trainer) -> Experiment:
     for name, config in (getattr(trainer.model, "peft_config", None) or {}).items():
         dropout = {"lora_dropout": getattr(config, "lora_dropout", None)}
         given.update(arguments.of_known(dropout, Effect.TRAINING, f"{name}."))
-    experiment = Experiment(trainer.model, given)
+    experiment = Experiment(trainer.model, given, trainer.args.output_dir)
     experiment.note_data(trainer.train_dataset)
     return experiment

@@ -29,7 +29,7 @@ from transformers import Trainer
 
 from tierkeep._base._advice import WayIn
 from tierkeep._base.settings._checks import flag
-from tierkeep._job import best_model, launcher, signals
+from tierkeep._job import best_model, edits, launcher, signals
 from tierkeep._job.decisions import Origin
 from tierkeep._job.experiment import Experiment
 from tierkeep._job.job import Job
@@ -180,6 +180,8 @@ class Start:
                 "overwrite and delete: give the branch an output_dir of its own"
             )
         best = fields.keys() & {"best_metric", "best_model_checkpoint", "best_global_step"}
+        if fields.get("best_model_checkpoint"):
+            edits.leave_best(self.job)
         fields.update(dict.fromkeys(best))
 
     def _resume_natively(self, path: str, step: int, is_requested: bool) -> None:

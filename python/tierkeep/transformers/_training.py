@@ -20,6 +20,7 @@ from transformers import TrainerState
 from tierkeep._job import best_model, edits, overrides
 from tierkeep._job.carried_files import FILES
 from tierkeep._job.decisions import Action
+from tierkeep._job.final_model import FinalModel
 from tierkeep._job.loaders.of_accelerate import Order
 from tierkeep._job.native import of_first_rank
 from tierkeep._job.patches import replaced
@@ -41,7 +42,7 @@ _INTERNAL = ("trainer", "order", "rng", "epoch_rng")
 
 class Training:
     """Gathers the state from `made`, the arguments of the Trainer's event. `end_job` closes the
-    job, and exits if a signal has stopped it.
+    job, and exits if a signal has stopped it. `keeper` is the callback.
     """
 
     def __init__(
@@ -50,10 +51,11 @@ class Training:
         made: Mapping[str, Any],
         trainable_only: bool,
         end_job: Callable[[], None],
+        keeper: object,
     ) -> None:
         trainer, ckpt = start.trainer, start.ckpt
         args, state = trainer.args, trainer.state
-        self._start, self._end_job = start, end_job
+        self._start, self._end_job, self._keeper = start, end_job, keeper
         #: This training saves only later steps.
         self._begun_at = state.global_step
         #: The newest step that the schedule has chosen.
@@ -91,8 +93,8 @@ class Training:
         has_best = bool(state.best_model_checkpoint) and not ckpt.rank
         self._best = best_model.BestModels(ckpt, has_best)
         loaders = overrides.names([trainer] if args.load_best_model_at_end else [], LOAD_BEST)
-        hooks = overrides.names(trainer.callback_handler.callbacks, "on_train_end")
-        self._end_hooks = of_first_rank(ckpt, ", ".join(loaders + hooks))
+        self._final = FinalModel(start.job, trainer.model)
+        start.wrap(trainer.callback_handler, "on_train_end", self._end_last)
         start.wrap(trainer.callback_handler, "on_step_begin", self._before_step)
         start.wrap(trainer.callback_handler, "on_epoch_end", self._after_epoch_end)
         start.wrap(trainer, LOG_AND_EVALUATE, self._after_evaluation)
@@ -222,11 +224,29 @@ class Training:
     def _load_best(self, is_own: bool, load: Callable[[], None]) -> None:
         trainer, lost = self._start.trainer, self._start.lost
         self.save_last(trainer.state)  # Older releases send no event after the last evaluation.
+        if is_own:
+            self._final.note(trainer.state.global_step)
         load = functools.partial(_own_weights.converting, trainer, load)
         if lost and of_first_rank(self.held.ckpt, lost == trainer.state.best_model_checkpoint):
             _best.load_from_run(trainer, self.held, load, is_own)
         else:
             load()
+        if not is_own:  # The run has that model as a step.
+            self._final.note(trainer.state.global_step, again=True)
+
+    def _end_last(self, call_hooks: Callable[..., Any], *args: Any, **more: Any) -> Any:
+        """The run stays open until the script's callbacks have had their last word."""
+        trainer = self._start.trainer
+        self._final.note(trainer.state.global_step)
+        handler = trainer.callback_handler
+        ordered = sorted(handler.callbacks, key=lambda one: one is self._keeper)
+        with replaced(handler, callbacks=ordered):
+            return call_hooks(*args, **more)
+
+    def store_final_model(self) -> None:
+        """After the last hook."""
+        if not self._start.is_cut_short:
+            self._final.store(self.held.saved)
 
     def save_last(self, state: TrainerState) -> None:
         """Saves the newest step between two epochs, because the next epoch may never begin."""
@@ -250,7 +270,6 @@ class Training:
         control = exported["state"]["stateful_callbacks"].get("TrainerControl", {})
         control.update(start.ending.entries(is_last, start.stop.has_happened))
         control[_loop.EPOCH_ENDED] = self._epoch_ended_at == state.global_step
-        control["tierkeep_end_hooks"] = self._end_hooks  # `export` names them.
         if start.subclass.are_needed:
             start.job.will_save(is_slow=True)
             files = start.subclass.collect()

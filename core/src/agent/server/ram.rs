@@ -17,7 +17,7 @@
 //! - A refusal names the last copies that stay, and says whether a running copy will end the shortage.
 //! - A request that fits the budget does not come here. One that does not asks a few nodes, and all nodes
 //!   only if that has not made room.
-//! - Only the newest [`RECORDS_OF_RUNS`] runs keep records without a shard, because each request counts all files.
+//! - Only the newest [`RECORDS_OF_RUNS`] runs keep bare records, because each request counts all files.
 //! - A run's files are accessed as its user, on a separate thread. So a disk that hangs blocks no other run.
 
 mod evidence;

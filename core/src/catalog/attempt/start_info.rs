@@ -62,6 +62,9 @@ pub(crate) struct StartInfo {
     pub(crate) non_finite: Option<Parent>,
     /// The values of `rollback_to` that earlier starts have carried out. `None` up to release 0.3.0.
     pub(crate) rollbacks: Option<BTreeSet<String>>,
+    /// The steps after the parent whose data a rollback leaves out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) skip: Option<u64>,
 }
 
 /// Where a run in a bucket may have copies in RAM or on disk.

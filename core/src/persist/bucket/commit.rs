@@ -139,6 +139,9 @@ impl BucketLane {
         missing.try_for_each(|key| retention::pin(tier, key))?;
         facts.hold(Hold::Pinned, &pinned | &on_disk);
         facts.hold(Hold::Copying, keys.into_iter().filter(is_later).chain(self.passed()));
+        let mut metas = std::mem::take(&mut locked(&self.state).metas);
+        facts.read_tags(tier, &rules, &mut metas)?;
+        locked(&self.state).metas = metas;
         let held = holds(&rules, &facts);
         self.context.kept.note_multiples(&found, &held);
         let mut victims = retention::victims(&rules, &facts, &held);

@@ -187,6 +187,9 @@ impl DiskLane {
         let rules = self.context.config.disk_rules();
         facts.read_stop(&[&*self.context.ram, disk])?;
         self.add_ranking(&rules, &mut facts)?;
+        let mut metas = std::mem::take(&mut locked(&self.state).metas);
+        facts.read_tags(disk, &rules, &mut metas)?;
+        locked(&self.state).metas = metas;
         let mut held = holds(&rules, &facts);
         self.drop_owed_if_full(&found, &mut held);
         self.note_spared(&found, &held);

@@ -371,6 +371,7 @@ impl Folder {
                 || rules.best.as_ref().is_some_and(|best| key.step.0 >= best.upto)
         };
         facts.hold(Hold::Unknown, here.iter().map(|it| it.key.clone()).filter(is_unknown));
+        facts.read_tags(&self.disk, &of_job, &mut Default::default())?;
         let expired = plan(&of_job, &facts);
         let unwanted = victims.iter().chain(&expired).map(|victim| victim.key.clone()).collect();
 

@@ -97,17 +97,21 @@ impl Persister {
         self.context.read_marks()
     }
 
-    /// Called after `step` got metrics by a second save.
+    /// Called after `step` got metrics or tags by a second save.
     ///
     /// # Errors
     /// The disk did not answer.
     pub(crate) fn was_evaluated(&self, step: u64, meta: &Meta) -> Result<()> {
         let context = &self.context;
         let head = Head { meta: meta.clone(), has_non_finite: self.disk.has_non_finite(step) };
-        if context.is_parent(step) || !context.judge(step, head).contains(&(step, Hold::Best)) {
-            return Ok(());
+        let holds = if context.is_parent(step) { Vec::new() } else { context.judge(step, head) };
+        if holds.contains(&(step, Hold::Best)) {
+            self.keep_late(step, Reason::LateBest, Reason::Best)?;
         }
-        self.keep_late(step, Reason::LateBest, Reason::Best)
+        if holds.contains(&(step, Hold::Tagged)) {
+            self.keep_late(step, Reason::Pinned, Reason::Promoted)?;
+        }
+        Ok(())
     }
 
     /// Called after the trainer has pinned `step`, or has removed the pin.

@@ -111,8 +111,8 @@ impl LocalSession {
     }
 
     /// If this rank is the leader: sends the attempt record to every other agent, so that their ranks find
-    /// the leader, and ranks of an older attempt stop. Returns once the live agents have it, because until then
-    /// they would acknowledge the replicas of an older attempt.
+    /// the leader, and ranks of an older attempt stop. Returns once the live agents have it, because
+    /// until then they would acknowledge the replicas of an older attempt.
     pub(super) fn announce(&self, record: &AttemptRecord) -> Result<()> {
         let peers = self.storage.peers.clone().filter(|_| self.storage.config.leads());
         let Some(peers) = peers else { return Ok(()) };

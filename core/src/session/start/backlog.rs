@@ -24,7 +24,7 @@ use crate::{
         attempt::{AttemptRecord, Attempts},
         availability::{Availability, availability},
         commit::TierListing,
-        holds::{Hold, Holds, holds_if_stored, keeps_old_steps},
+        holds::{Hold, Holds, holds_if_stored, keeps_old_steps, users_tags},
         notes::Notes,
         retention::pins,
         seal_notes::SealNotes,
@@ -122,13 +122,16 @@ impl Search<'_> {
         let has_nan = self.parent_has_nan();
         let of_disk = config.disk_rules();
         let of_bucket = config.bucket_rules();
-        if !of_bucket.iter().chain([&of_disk]).any(keeps_old_steps) && pinned.is_empty() && !has_nan
+        let reads_heads = has_nan || self.has_tags()?;
+        if !of_bucket.iter().chain([&of_disk]).any(keeps_old_steps)
+            && pinned.is_empty()
+            && !reads_heads
         {
             return Ok(Vec::new());
         }
         let attempts = Attempts::load(&self.tiers[..2])?;
         let candidates = self.candidates(&attempts)?;
-        let held = self.holds(&of_disk, &candidates, &attempts, has_nan)?;
+        let held = self.holds(&of_disk, &candidates, &attempts, reads_heads)?;
         let mut backlog = Vec::new();
         for candidate @ (found, savers) in &candidates {
             let key = &found.key;
@@ -252,13 +255,13 @@ impl Search<'_> {
         rules: &Rules,
         candidates: &[Candidate],
         attempts: &Attempts,
-        has_nan: bool,
+        reads_heads: bool,
     ) -> Result<Holds> {
         let notes = Notes::of(&[&*self.storage.disk])?;
         let mut steps = BTreeMap::new();
         for (found, savers) in candidates {
             let mut head = Head::default();
-            if has_nan || rules.best.is_some() {
+            if reads_heads || rules.best.is_some() {
                 head = head_in(&self.tiers, &found.key, savers[0]);
                 notes.add_to(&found.key, Rank(savers[0]), &mut head.meta)?;
             }
@@ -266,6 +269,21 @@ impl Search<'_> {
             steps.insert(found.key.clone(), head);
         }
         Ok(holds_if_stored(rules, attempts, &self.record.attempt, &steps))
+    }
+
+    /// Whether a step that may not have reached all tiers has a tag, judged by this node's newest ones.
+    fn has_tags(&self) -> Result<bool> {
+        let here = &self.tiers[..if self.storage.bucket.is_some() { 2 } else { 1 }];
+        let rank = self.storage.config.rank;
+        let notes = Notes::of(&[&*self.storage.disk])?;
+        for found in survey(here)?.iter().rev().take(SHARED_MAX) {
+            let mut meta = head_in(here, &found.key, rank).meta;
+            notes.add_to(&found.key, Rank(rank), &mut meta)?;
+            if users_tags(&meta).next().is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Judged by the leader's shard, if this node has it.

@@ -50,6 +50,8 @@ pub(super) struct Choice<'a> {
     pub(super) highest: u32,
     /// The values of `rollback_to` that are no longer pending.
     pub(super) rollbacks: BTreeSet<String>,
+    /// The steps whose data the start leaves out.
+    pub(super) skip: Option<u64>,
 }
 
 /// [`choose`] for any target. A pending rollback needs a second choice, which replaces the newest step.
@@ -79,10 +81,20 @@ pub(super) fn choose_once(
         let key = older.plan.found.key();
         chosen = choose(key.map_or(Target::Fresh, |key| Target::Rollback(Named::of(&key))))?;
     }
-    if let (Ok(choice), Some(text)) = (&mut chosen, warning) {
-        choice.plan.warnings.push(Event::warning("rollback", Some(rollback.step), text));
+    if let Ok(choice) = &mut chosen {
+        let event = |text| Event::warning("rollback", Some(rollback.step), text);
+        choice.plan.warnings.extend(warning.map(event));
+        let is_there = rollback.step == choice.plan.parent().map_or(0, |it| it.step);
+        choice.skip = Some(rollback.skip).filter(|steps| is_there && *steps > 0);
     }
     Ok(chosen)
+}
+
+/// The skip of the last start, if that has saved nothing that the run could resume from.
+fn owed_skip(facts: &Facts, plan: &Plan) -> Option<u64> {
+    let last =
+        facts.attempts.newest().filter(|it| !plan.is_deleted && it.parent == plan.parent())?;
+    last.start.as_ref()?.skip
 }
 
 /// # Errors
@@ -132,7 +144,8 @@ pub(super) fn choose(
             Verdict::Start(mut plan) => {
                 plan.warnings.extend(doubt.map(|text| Event::warning("other_history", None, text)));
                 let rollbacks = carried_out(&sources, &facts, &plan)?;
-                return Ok(Ok(Choice { round, facts, plan, highest, rollbacks }));
+                let skip = owed_skip(&facts, &plan).filter(|_| request.target == Target::Newest);
+                return Ok(Ok(Choice { round, facts, plan, highest, rollbacks, skip }));
             }
             Verdict::Wait { until, who } => waiting.pause(until, &who)?,
             Verdict::SetAside(conflict) if times_set_aside < SET_ASIDE_MAX => {

@@ -147,7 +147,7 @@ fn ram_holders(storage: &RankStorage, inventory: &Inventory) -> Result<BTreeMap<
 }
 
 fn create_record(
-    Choice { round, facts, plan, highest, rollbacks }: &Choice<'_>,
+    Choice { round, facts, plan, highest, rollbacks, skip }: &Choice<'_>,
     decision: u32,
 ) -> Result<AttemptRecord> {
     let storage = round.storage;
@@ -210,6 +210,7 @@ fn create_record(
         stop: plan.stop,
         non_finite: plan.non_finite,
         rollbacks: Some(rollbacks.clone()),
+        skip: *skip,
         without_bucket: storage.bucket.is_some() && bucket.is_none(),
     });
     let may_stay_in_ram = storage.peers.is_some() && bucket.is_none() && !config.is_bucket_only();

@@ -4,13 +4,17 @@
 //! exist yet. So `put_back` withholds them until the command has succeeded.
 
 use std::{
-    collections::{BTreeSet, HashSet},
+    collections::{BTreeSet, HashMap},
     fs,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
+    time::SystemTime,
 };
 
 use super::store::Snapshot;
+
+/// Entries of the folder, with the modification times of those at its top.
+type Entries = HashMap<PathBuf, Option<SystemTime>>;
 
 /// What one start knows about those files.
 #[derive(Clone, Default)]
@@ -20,13 +24,19 @@ pub(in crate::run) struct AfterTraining {
     /// The command trains further, so a later start could not create the same files again.
     pub(in crate::run) trains_again: bool,
     /// The folder's files at the end of training. The thread that takes snapshots shares them.
-    at_end: Arc<OnceLock<HashSet<PathBuf>>>,
+    at_end: Arc<OnceLock<Entries>>,
 }
 
 impl AfterTraining {
     /// Only the first call counts.
     pub(super) fn begin(&self, folder: &Path, is_foreign: impl Fn(&str) -> bool) {
         self.at_end.get_or_init(|| files_in(folder, is_foreign));
+    }
+
+    /// Whether `top`, an entry at the top of `folder`, was created or written after training.
+    pub(super) fn has_written(&self, folder: &Path, top: &str) -> bool {
+        let now = || folder.join(top).symlink_metadata().ok()?.modified().ok();
+        self.at_end.get().is_some_and(|at_end| at_end.get(Path::new(top)) != Some(&now()))
     }
 
     /// The names that `next` records. A name stays recorded while no snapshot has its file.
@@ -46,7 +56,7 @@ impl AfterTraining {
                 }
                 continue;
             };
-            if at_end.contains(Path::new(name)) || self.withheld.contains(name) {
+            if at_end.contains_key(Path::new(name)) || self.withheld.contains(name) {
                 continue;
             }
             if self.trains_again || is_checkpoint(name) {
@@ -59,8 +69,8 @@ impl AfterTraining {
     }
 }
 
-fn files_in(folder: &Path, is_foreign: impl Fn(&str) -> bool) -> HashSet<PathBuf> {
-    let mut found = HashSet::new();
+fn files_in(folder: &Path, is_foreign: impl Fn(&str) -> bool) -> Entries {
+    let mut found = Entries::new();
     let mut dirs = vec![PathBuf::new()];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(folder.join(&dir)).into_iter().flatten().flatten() {
@@ -69,7 +79,8 @@ fn files_in(folder: &Path, is_foreign: impl Fn(&str) -> bool) -> HashSet<PathBuf
             if is_dir && !is_foreign(&name.to_string_lossy()) {
                 dirs.push(name.clone());
             }
-            found.insert(name);
+            let is_top = dir.as_os_str().is_empty();
+            found.insert(name, is_top.then(|| entry.metadata().ok()?.modified().ok()).flatten());
         }
     }
     found

@@ -432,9 +432,22 @@ impl<'a> Selection<'a> {
             && found.number.is_none_or(|found| found >= *number)
     }
 
+    /// Whether `name` is a model that was written after training, or is in a directory with one. Only the
+    /// top of the folder counts, because other jobs have their directories further down.
+    fn is_of_final_model(&self, output: &Output, name: &str) -> bool {
+        let top = name.split('/').next().unwrap_or(name);
+        let path = &self.scope.folder.path;
+        let has_model = || {
+            let mut entries = fs::read_dir(path.join(top)).into_iter().flatten().flatten();
+            entries.any(|it| matches(WITH_METADATA, &it.file_name().to_string_lossy()))
+        };
+        (output.after_training.has_written(path, top) || self.last.files.contains_key(top))
+            && (is_model(top) || has_model())
+    }
+
     fn exclusion(&self, name: &str, entry: &Entry, modified_ns: i64) -> Option<LeftOut> {
         let output = self.scope.output.as_ref();
-        if output.is_some_and(|output| output.is_foreign(name)) {
+        if output.is_some_and(|it| it.is_foreign(name) && !self.is_of_final_model(it, name)) {
             Some(LeftOut::Foreign)
         } else if output.is_some_and(|output| output.is_checkpoint(name))
             || self.is_step(name, entry, modified_ns)

@@ -36,6 +36,7 @@ from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
 
+_ROWS = "the batch size"
 _ADVICE = "call loop.finish() before you leave the loop, if the run is to end for good"
 
 
@@ -115,6 +116,8 @@ class Loop:
         self._progress = Progress(state, data, accumulate or 1, session)
         if limit.epochs is not None:
             self._length("epochs=")
+        reader = self._progress.data and self._progress.data.reader
+        rows = reader.batch_size() * (accumulate or 1) if reader else 0
         #: Whether the step has the last batch of an epoch of this rank's data.
         self._has_last_batch = False
         self._has_wrong_length = self._is_beyond_epochs = False
@@ -136,7 +139,7 @@ class Loop:
         self._progress.load(record, self.start, restorer.script.seeds)
         self.total: int = self._enter_data(limit)
         self._progress.forget_saved()
-        self._check_edits(str(tuple(limit)), record)
+        self._check_edits(str(tuple(limit)), str(rows), record)
         self._phase = self._first_phase()
         if self._phase is _Phase.FINISHED:
             self._report_finish()
@@ -323,18 +326,26 @@ class Loop:
     def _was_finished(self) -> bool:
         return self.restored is not None and FINISHED in self.restored.meta["tags"]
 
-    def _check_edits(self, limit: str, record: _script.Record | None) -> None:
-        """Raises if the run is finished, but with other settings."""
+    def _check_edits(self, limit: str, rows: str, record: _script.Record | None) -> None:
+        """Raises if the run is finished, but with other settings. `rows` are those of a step."""
         if not self._saves:
             return
-        earlier = (record.inputs or {}).get(edits.LIMITS) if record else None
-        self._parts.restorer.script.record_inputs(
-            {edits.LIMITS: edits.with_limit(earlier or (), limit)}
-        )
+        restorer, saved = self._parts.restorer, (record and record.inputs) or {}
+        earlier, [rows_before] = saved.get(edits.LIMITS), saved.get(_ROWS, [rows])
+        limits = edits.with_limit(earlier or (), limit)
+        restorer.script.record_inputs({edits.LIMITS: limits, _ROWS: [rows]})
+        changed = []
+        # A script may compute its batch size from its devices, and an evaluation may have no data.
+        if (
+            rows != rows_before
+            and "0" not in (rows, rows_before)
+            and not restorer.new_settings.has_moved
+        ):
+            changed = [edits.Change(f"{_ROWS} {rows_before} -> {rows}", edits.Effect.UNNAMED)]
         is_beyond = self.start > self.total or self._is_beyond_epochs
         is_stage = is_beyond and edits.is_earlier_stage(earlier, limit)
         is_finished = self.start >= self.total or self._was_finished()
-        edits.report(self._job, self.start, is_finished=is_finished and not is_stage)
+        edits.report(self._job, self.start, changed, is_finished=is_finished and not is_stage)
 
     def _first_phase(self) -> _Phase:
         warn = logger.warning if self._ckpt.rank == 0 else logger.debug

@@ -55,7 +55,10 @@ def reported(model: Any, missing: Collection[str], unused: Collection[str]) -> A
 
 def was_loaded(model: Any) -> bool:
     """Whether `from_pretrained` is known to have made `model`. Version 4 leaves no sign of it."""
-    return "_weight_conversions" in vars(model)
+    # Dequantizing deletes the first attribute, and leaves the second.
+    return "_weight_conversions" in vars(model) or (
+        "is_quantized" in vars(model) and not is_version_4()
+    )
 
 
 def no_init_weights() -> Any:

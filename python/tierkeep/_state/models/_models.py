@@ -21,6 +21,7 @@ from typing import Any
 
 from tierkeep._state import _tree, _types
 from tierkeep._state._paths import Keys
+from tierkeep._state.models._compat import was_loaded
 from tierkeep._state.models._kinds import (
     LIBRARIES,
     SOURCE,
@@ -172,8 +173,7 @@ class _Model:
         around = _libraries.sentence_files(model_of(holder), model) if self._inner else {}
         adapters = {n: _libraries.adapter_files(model, n) | around for n in adapters_of(model)}
         self.record.update(files=_libraries.model_files(base) | around, adapters=adapters)
-        # `from_pretrained` of Transformers 5 leaves this attribute.
-        self.record["is_loaded"] = "_weight_conversions" in vars(base)
+        self.record["is_loaded"] = was_loaded(base)
         layer = next((part for part in model.modules() if "merged_adapters" in vars(part)), None)
         self._adapted_layer = None if layer is None else weakref.ref(layer)
         params = _libraries.plain_names(dict(model.named_parameters(remove_duplicate=False)))

@@ -97,7 +97,7 @@ class Tuning:
     def __init__(
         self, path: str, optimizer: Any, groups: Groups, schedules: list[Schedule]
     ) -> None:
-        self.path = path
+        self.path, self.class_name = path, type(optimizer).__name__
         self._optimizer = optimizer
         self._groups = groups
         self._schedules = schedules
