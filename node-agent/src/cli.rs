@@ -392,12 +392,28 @@ fn interval(text: &str) -> Result<Duration, String> {
         .and_then(|time| if time < LEAST { Err("must be at least 100ms".into()) } else { Ok(time) })
 }
 
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum StepChoice {
+    Number(u64),
+    Best,
+}
+
+fn step_or_best(text: &str) -> Result<StepChoice, &'static str> {
+    let best = (text == "best").then_some(StepChoice::Best);
+    text.parse()
+        .ok()
+        .map(StepChoice::Number)
+        .or(best)
+        .ok_or("must be the number of a step, or best")
+}
+
 /// Which checkpoint, where it need not be named.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct CheckpointArgs {
-    /// The step of the checkpoint [default: the step that the job would resume from]
-    #[arg(long, value_name = "N")]
-    pub(crate) step: Option<u64>,
+    /// The step of the checkpoint, or `best` for the best one by the run's `keep_best` [default: the step
+    /// that the job would resume from]
+    #[arg(long, value_name = "N", value_parser = step_or_best)]
+    pub(crate) step: Option<StepChoice>,
     /// Which start of the job saved the checkpoint, as shown in the column ATTEMPT of `tierkeep ls`. Use it
     /// if several starts have saved the same step
     #[arg(long, value_name = "N")]
@@ -496,7 +512,8 @@ pub(crate) struct Export {
     pub(crate) dest: PathBuf,
     /// The file, folder or Hugging Face Hub repository to write to.
     ///
-    /// A name that ends in .safetensors, .pt or .pth gives one file (.pt and .pth are for torch.load).
+    /// A name that ends in .safetensors, .pt or .pth gives one file (.pt and .pth are for torch.load). For a
+    /// run of Lightning, one that ends in .ckpt gives a file for `load_from_checkpoint`.
     ///
     /// An existing folder, or a name that ends in `/`, gives a folder with the model or its adapter, as
     /// `save_pretrained` would write it. hf://org/model uploads such a folder to the Hub
@@ -614,7 +631,7 @@ pub(crate) struct Pin {
 
 #[derive(Debug, Args)]
 pub(crate) struct Gc {
-    /// The run's folder or bucket URL
+    /// The run's folder or bucket URL, or one that contains runs
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
     /// Keep this many of the newest checkpoints
@@ -664,20 +681,33 @@ pub(crate) struct Gc {
     /// Show what would be deleted, and delete nothing
     #[arg(long)]
     pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) sweep: OfSweep,
+}
+
+/// How `gc` and `rm` treat a folder of runs.
+#[derive(Debug, Args)]
+pub(crate) struct OfSweep {
+    /// In a folder of runs, leave this many runs with the best values of their `keep_best` as they are
+    #[arg(long, value_name = "N")]
+    pub(crate) keep_runs: Option<usize>,
+    /// Do not ask for confirmation. Without a terminal, a folder of runs needs this flag, and so does the
+    /// removal of a run in a bucket
+    #[arg(long)]
+    pub(crate) yes: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Rm {
-    /// The run's folder or bucket URL, as the job passes it to Checkpointer
+    /// The run's folder or bucket URL, as the job passes it to Checkpointer, or one that contains runs
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
     /// For a run in a bucket: the directory that the job passes as --disk or `disk=` [default: the one that
     /// the run has recorded]
     #[arg(long, value_name = "DIR")]
     pub(crate) disk: Option<PathBuf>,
-    /// Do not ask for confirmation. Without a terminal, a run in a bucket is deleted only with this flag
-    #[arg(long)]
-    pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) sweep: OfSweep,
     /// Show what would be deleted, and delete nothing
     #[arg(long)]
     pub(crate) dry_run: bool,

@@ -13,8 +13,8 @@ use tierkeep::{
 };
 
 use crate::{
-    cli::CheckpointArgs,
-    exit::{Failure, print_line},
+    cli::{CheckpointArgs, StepChoice},
+    exit::{Failure, NOT_FOUND, print_line},
 };
 
 /// What every command on a run needs.
@@ -71,6 +71,20 @@ pub(crate) fn overview_of(
     Ok(reader.settled(|reader| reader.overview_checking(&is_checked), is_good)?)
 }
 
+/// The number of the step that `which` names, if it names one.
+pub(crate) fn named_step(reader: &Reader, which: &CheckpointArgs) -> Result<Option<u64>, Failure> {
+    let no_best = || {
+        let hint =
+            "a job records one with keep_best, metric and mode. `tierkeep ls` lists the steps";
+        Failure::own(NOT_FOUND, "the run has no best step", hint)
+    };
+    let number = |choice| match choice {
+        StepChoice::Number(step) => Ok(step),
+        StepChoice::Best => reader.best_step().map(|(step, _)| step).ok_or_else(no_best),
+    };
+    which.step.map(number).transpose()
+}
+
 /// The checkpoint that `which` selects, and the ranks that saved it. Prints a warning for each checkpoint
 /// that was skipped.
 pub(crate) fn choose(
@@ -78,8 +92,11 @@ pub(crate) fn choose(
     which: &CheckpointArgs,
     purpose: Purpose,
 ) -> Result<(CheckpointKey, Vec<u32>), Failure> {
-    let request =
-        ResumeRequest { step: which.step.map(Step), attempt: which.attempt, accept_older: false };
+    let request = ResumeRequest {
+        step: named_step(reader, which)?.map(Step),
+        attempt: which.attempt,
+        accept_older: false,
+    };
     let (key, savers, skipped);
     (*reader, (key, savers, skipped)) = reader.choose_now(&request, purpose)?;
     for why in skipped {

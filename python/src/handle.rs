@@ -531,6 +531,11 @@ impl Handle {
         self.core.note_abort(is_aborted);
     }
 
+    /// Records whether training has ended for good, or is left to the next start.
+    fn note_outcome(&self, is_finished: bool) {
+        self.core.note_outcome(is_finished);
+    }
+
     /// The step and the attempt of the checkpoint with NaN or infinity that the run has abandoned for the one
     /// that this start resumes from.
     fn abandoned_non_finite(&self, py: Python<'_>) -> Option<(u64, u32)> {

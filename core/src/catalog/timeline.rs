@@ -50,6 +50,17 @@ pub enum End {
     Failed,
 }
 
+/// Why a start has ended its training, if its script's loop or trainer has recorded that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Outcome {
+    /// No step is left to train.
+    Finished,
+    /// The next start trains on.
+    #[serde(other)]
+    Stopped,
+}
+
 /// One start of the job, as one rank has measured it. FORMAT.md describes the fields.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -82,6 +93,8 @@ pub(crate) struct Start {
     /// of a signal, and it may close in order after `sys.exit(1)`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) aborted: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) outcome: Option<Outcome>,
 }
 
 impl Start {

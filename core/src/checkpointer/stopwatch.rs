@@ -9,7 +9,7 @@ use std::{fs::File, os::unix::fs::FileExt, time::Duration};
 
 use super::{Checkpointer, Inner};
 use crate::{
-    catalog::timeline::{End, Start, Timeline},
+    catalog::timeline::{End, Outcome, Start, Timeline},
     session::ProgressFile,
     util::{clock::Clock, notify::locked},
 };
@@ -47,6 +47,7 @@ impl Stopwatch {
         if step > start.step {
             start.step = step;
             start.aborted = false; // The script has caught its error.
+            start.outcome = None;
         }
         start
     }
@@ -74,6 +75,12 @@ impl Checkpointer {
     /// Records whether the script itself is ending with an error. A further step withdraws that.
     pub fn note_abort(&self, is_aborted: bool) {
         self.inner.measure(|watch, _| watch.record.starts[0].aborted = is_aborted);
+    }
+
+    /// Records whether training has ended for good, or is left to the next start. A later step withdraws it.
+    pub fn note_outcome(&self, is_finished: bool) {
+        let outcome = if is_finished { Outcome::Finished } else { Outcome::Stopped };
+        self.inner.measure(|watch, _| watch.record.starts[0].outcome = Some(outcome));
     }
 
     /// Training is blocked from now on, by the caller's preparations for the next `save`.

@@ -15,10 +15,10 @@ use crate::{
     catalog::{
         attempt::Attempts,
         availability::Availability,
-        timeline::{End, Timeline},
+        timeline::{End, Outcome, Timeline},
     },
     error::{Error, ErrorKind, Result},
-    format::manifest::script::Parent,
+    format::manifest::script::{self, Parent},
 };
 
 /// The condition of a run.
@@ -26,7 +26,11 @@ use crate::{
 pub enum State {
     /// A lock or an agent shows that its newest start is alive.
     Running,
-    /// That start has finished, or was asked to stop.
+    /// That start has left no step to train.
+    Finished,
+    /// It was stopped, and the next one trains on.
+    Stopped,
+    /// It has ended without an error, and has not recorded whether training is finished.
     Closed,
     /// It has ended with an error.
     Failed,
@@ -47,6 +51,8 @@ impl State {
     pub fn word(self) -> &'static str {
         match self {
             Self::Running => "running",
+            Self::Finished => "finished",
+            Self::Stopped => "stopped",
             Self::Closed => "closed",
             Self::Failed => "failed",
             Self::Killed => "killed",
@@ -74,6 +80,8 @@ pub struct Summary {
     pub saved_unix_ms: Option<u64>,
     /// The run that this one has branched from.
     pub branch_of: Option<Parent>,
+    /// What the newest step records about its script, as Python writes JSON.
+    pub script: Option<String>,
     /// What is damaged, or why the step is unknown.
     pub problem: Option<String>,
 }
@@ -102,6 +110,8 @@ impl Reader {
         }
         let newest = view.steps.iter().find(|it| Some(&it.key) == view.resume.as_ref());
         let damage = damage(&view);
+        let shard = newest.and_then(|it| self.shard(&it.key, it.shards.first()?.rank).ok());
+        let manifest = shard.as_ref().map(|it| it.manifest_bytes());
         Ok(Some(Summary {
             state: if damage.is_some() { State::Damaged } else { self.state_of_start(&attempts)? },
             step: view.resume.as_ref().map(|key| key.step.0),
@@ -109,7 +119,8 @@ impl Reader {
             best: attempts.retention().ranking().and_then(|rule| best_among(&view.steps, rule)),
             bytes,
             saved_unix_ms,
-            branch_of: newest.and_then(|it| self.parent_of(it)),
+            branch_of: manifest.and_then(Parent::of),
+            script: manifest.and_then(script::text),
             problem: damage.or_else(|| view.trouble.first().map(Error::chain)),
         }))
     }
@@ -136,7 +147,11 @@ impl Reader {
         let start = timeline.starts.iter().find(|it| it.attempt == last.attempt.number);
         let Some(start) = start.filter(|it| it.measured) else { return Ok(State::Unknown) };
         Ok(match start.end {
-            Some(End::Closed) if !start.aborted => State::Closed,
+            Some(End::Closed) if !start.aborted => match start.outcome {
+                Some(Outcome::Finished) => State::Finished,
+                Some(Outcome::Stopped) => State::Stopped,
+                None => State::Closed,
+            },
             Some(_) => State::Failed,
             None if has_lock && is_intact && self.unreached().is_none() => State::Killed,
             None => State::Unknown,

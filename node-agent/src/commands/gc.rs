@@ -46,7 +46,7 @@ struct VictimData {
     why: String,
 }
 
-pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> {
+pub(super) fn run(context: &mut Context<'_>, args: &Gc, dry_run: bool) -> Result<i32, Failure> {
     let reader = context.open()?;
     let policy = Policy {
         keep_last: args.keep_last.map_or(usize::MAX, |n| usize::try_from(n).unwrap_or(usize::MAX)),
@@ -65,7 +65,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
             text::count(spared, "step")
         ));
     }
-    if !(args.force || args.dry_run || plan.victims.is_empty()) && may_miss_pins(&reader) {
+    if !(args.force || dry_run || plan.victims.is_empty()) && may_miss_pins(&reader) {
         let nodes = reader.unreached().unwrap_or_default();
         return Err(Failure::own(
             FENCED,
@@ -73,12 +73,11 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
             "wait for these nodes, or check the steps with --dry-run and then pass --force",
         ));
     }
-    if !(args.force || args.dry_run || plan.victims.is_empty() || plan.live)
-        && args.keep_last.is_some()
+    if !(args.force || dry_run || plan.victims.is_empty() || plan.live) && args.keep_last.is_some()
     {
         check_kept(&reader, &plan)?;
     }
-    let (collected, uploads) = if args.dry_run {
+    let (collected, uploads) = if dry_run {
         (Collected::All, 0)
     } else {
         let grace = args.grace.map_or_else(grace, Ok)?;
@@ -94,13 +93,13 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
     };
     let superseded = collected == Collected::Superseded;
     let ram_root = context.ram_dir.map_or_else(default_ram_root, Into::into);
-    let how = Freeing::OnRequest { dry_run: args.dry_run };
-    let end_agent: fn(&std::path::Path) = if args.dry_run { |_| () } else { end_unused_agent };
+    let how = Freeing::OnRequest { dry_run };
+    let end_agent: fn(&std::path::Path) = if dry_run { |_| () } else { end_unused_agent };
     let ram_bytes = free_memory((&ram_root, context.dest), context.options, how, &end_agent)?;
     if context.json {
-        text::json(context.out, &data(&plan, args.dry_run, superseded, ram_bytes))?;
+        text::json(context.out, &data(&plan, dry_run, superseded, ram_bytes))?;
     } else if !superseded {
-        let word = if args.dry_run { "would delete" } else { "deleted" };
+        let word = if dry_run { "would delete" } else { "deleted" };
         for (victim, bytes) in &plan.victims {
             let size = text::bytes(*bytes);
             writeln!(context.out, "{word} {} ({size}): {}", victim.key, victim.why)?;
@@ -114,7 +113,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
             )?;
         }
         if ram_bytes > 0 {
-            let word = if args.dry_run { "would free" } else { "freed" };
+            let word = if dry_run { "would free" } else { "freed" };
             let size = text::bytes(ram_bytes);
             writeln!(context.out, "{word} {size} of memory: left by a job that has ended")?;
         }

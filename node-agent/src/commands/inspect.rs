@@ -98,7 +98,7 @@ struct TensorData<'a> {
 
 pub(super) fn run(context: &mut Context<'_>, args: &Inspect) -> Result<i32, Failure> {
     let (reader, view) = context.overview(|_| true)?;
-    let info = find(context, args, &view)?;
+    let info = find(context, args, (&reader, &view))?;
     if let Some(why) = reader.is_elsewhere(info).then(|| reader.elsewhere(&info.key)).flatten() {
         print_line(&format!("note: {why}"));
     }
@@ -150,9 +150,9 @@ fn shard(reader: &Reader, info: &StepInfo, look: &ShardLook) -> Result<(ShardRea
 fn find<'a>(
     context: &Context<'_>,
     args: &Inspect,
-    view: &'a Overview,
+    (reader, view): (&Reader, &'a Overview),
 ) -> Result<&'a StepInfo, Failure> {
-    let step = args.which.step;
+    let step = crate::context::named_step(reader, &args.which)?;
     let attempt = args.which.attempt;
     let requested = |s: &&StepInfo| {
         step.is_none_or(|n| s.key.step.0 == n) && attempt.is_none_or(|n| s.key.attempt.number == n)

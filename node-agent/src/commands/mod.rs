@@ -70,8 +70,15 @@ pub(crate) fn run(cli: &Cli, out: &mut dyn Write) -> Result<i32, Failure> {
         Command::Restore(args) => on(cli, out, &args.dest, |c| restore::run(c, args)),
         Command::Export(args) => on(cli, out, &args.dest, |c| export::run(c, args)),
         Command::Pin(args) => on(cli, out, &args.dest, |c| pin::run(c, args)),
-        Command::Gc(args) => on(cli, out, &args.dest, |c| gc::run(c, args)),
-        Command::Rm(args) => on(cli, out, &args.dest, |c| rm::run(c, args)),
+        Command::Gc(args) => on(cli, out, &args.dest, |c| {
+            sweep::delete_in_each(c, (&args.sweep, args.dry_run), |c, dry| gc::run(c, args, dry))
+        }),
+        Command::Rm(args) => on(cli, out, &args.dest, |c| {
+            let folder = c.dest;
+            sweep::delete_in_each(c, (&args.sweep, args.dry_run), |c, dry| {
+                rm::run(c, args, dry, args.sweep.yes || c.dest != folder)
+            })
+        }),
         Command::Reset(args) => on(cli, out, &args.dest, |c| reset::run(c, cli, args)),
         Command::Agent(args) => match &args.command {
             None => service::run(args, ram_dir, json, out),

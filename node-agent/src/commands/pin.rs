@@ -42,7 +42,10 @@ pub(super) fn run(context: &mut Context<'_>, args: &Pin) -> Result<i32, Failure>
         }
         keys
     } else {
-        let which = CheckpointArgs { step: Some(args.step), attempt: args.attempt };
+        let which = CheckpointArgs {
+            step: Some(crate::cli::StepChoice::Number(args.step)),
+            attempt: args.attempt,
+        };
         let key = match choose(&mut reader, &which, Purpose::Read) {
             Ok((key, _)) => key,
             // A step that needs a missing node must be kept until that node is back.

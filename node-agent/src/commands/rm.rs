@@ -21,14 +21,19 @@ use crate::{
 /// How many names a message lists.
 const SHOWN_MAX: usize = 10;
 
-pub(super) fn run(context: &mut Context<'_>, args: &Rm) -> Result<i32, Failure> {
+pub(super) fn run(
+    context: &mut Context<'_>,
+    args: &Rm,
+    dry_run: bool,
+    is_confirmed: bool,
+) -> Result<i32, Failure> {
     let run = shell_word(context.dest);
     let has_bucket = context.dest.to_str().is_some_and(is_url);
     if args.disk.is_some() && !has_bucket {
         let why = format!("{run} is a directory");
         return Err(Failure::own(USAGE, why, "--disk is only for a run in a bucket"));
     }
-    if !args.yes && !args.dry_run {
+    if !is_confirmed && !dry_run {
         if has_terminal() {
             ask(&remove(context, args, true)?)?;
         } else if has_bucket {
@@ -38,11 +43,11 @@ pub(super) fn run(context: &mut Context<'_>, args: &Rm) -> Result<i32, Failure> 
             return Err(Failure::own(USAGE, why, hint));
         }
     }
-    let report = remove(context, args, args.dry_run)?;
+    let report = remove(context, args, dry_run)?;
     if context.json {
         text::json(context.out, &report)?;
     } else {
-        let word = if args.dry_run { "would remove" } else { "removed" };
+        let word = if dry_run { "would remove" } else { "removed" };
         writeln!(context.out, "{word} {}", text::safe(&summary(&report)))?;
     }
     context.out.flush()?;
@@ -60,7 +65,7 @@ fn remove(context: &Context<'_>, args: &Rm, dry_run: bool) -> Result<RemovalRepo
 }
 
 /// A process in the background has none, because reading would stop it.
-fn has_terminal() -> bool {
+pub(super) fn has_terminal() -> bool {
     // SAFETY: these calls access no memory.
     let (foreground, own) = unsafe { (libc::tcgetpgrp(libc::STDIN_FILENO), libc::getpgrp()) };
     io::stdin().is_terminal() && io::stderr().is_terminal() && [-1, own].contains(&foreground)
@@ -77,7 +82,11 @@ fn ask(plan: &RemovalReport) -> Result<(), Failure> {
         "All its checkpoints{steps}, pins and stored results are deleted. This cannot be undone."
     ));
     print_notes(plan);
-    let _ = io::stderr().write_all(b"Remove the run? [y/N] ");
+    confirm("Remove the run?")
+}
+
+pub(super) fn confirm(question: &str) -> Result<(), Failure> {
+    let _ = write!(io::stderr(), "{question} [y/N] ");
     let mut answer = String::new();
     let _ = io::stdin().read_line(&mut answer); // No answer means no.
     if ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {

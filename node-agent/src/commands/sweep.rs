@@ -1,4 +1,7 @@
-//! `tierkeep ls FOLDER`: prints one row for each run below a folder or a prefix of a bucket.
+//! Finds the runs below a folder or a prefix of a bucket. `tierkeep ls FOLDER` prints one row for each.
+
+mod deletion;
+mod settings;
 
 use std::{collections::BTreeMap, io::Write};
 
@@ -15,6 +18,8 @@ use tierkeep::{
     },
 };
 
+pub(super) use self::deletion::delete_in_each;
+use self::settings::Settings;
 use super::Context;
 use crate::{
     exit::{Failure, print_line},
@@ -41,12 +46,13 @@ struct RunData<'a> {
     best: Option<&'a Best>,
     bytes: Option<u64>,
     saved_unix_ms: Option<u64>,
+    settings: &'a Settings,
     branch_of: Option<&'a Parent>,
     problem: Option<&'a str>,
 }
 
-/// Prints the runs below the context's destination. Returns false, and prints no table, if there are none.
-pub(super) fn print(context: &mut Context<'_>) -> Result<bool, Failure> {
+/// The runs below the context's destination, in the order of their names.
+pub(super) fn runs(context: &Context<'_>) -> Result<Vec<Member>, Failure> {
     let access = context.access();
     let sweep = Sweep::open(context.dest, context.ram_dir, context.options)?;
     let mut found = sweep.read(|reader, destination| access.attach(reader, destination))?;
@@ -58,18 +64,32 @@ pub(super) fn print(context: &mut Context<'_>) -> Result<bool, Failure> {
             context.dest.display()
         ));
     }
-    if found.runs.is_empty() {
+    found.runs.sort_by_cached_key(|run| (natural_key(&run.name), run.name.clone()));
+    Ok(found.runs)
+}
+
+/// The same, unless the destination is a run itself.
+pub(super) fn runs_unless_one(context: &Context<'_>) -> Result<Vec<Member>, Failure> {
+    // The command itself reports a run that cannot be opened.
+    let is_run = context.open().map_or(true, |it| it.has_files_of_run().unwrap_or(true));
+    if is_run { Ok(Vec::new()) } else { runs(context) }
+}
+
+/// Prints the runs below the context's destination. Returns false, and prints no table, if there are none.
+pub(super) fn print(context: &mut Context<'_>) -> Result<bool, Failure> {
+    let runs = runs(context)?;
+    if runs.is_empty() {
         return Ok(false);
     }
-    found.runs.sort_by_cached_key(|run| (natural_key(&run.name), run.name.clone()));
+    let settings = settings::differing(&runs);
     if context.json {
         let destination = context.dest.display().to_string();
-        let runs = found.runs.iter().map(run_data).collect();
+        let runs = runs.iter().zip(&settings).map(run_data).collect();
         text::json(context.out, &Data { destination, runs })?;
     } else {
-        table(context.out, &found.runs)?;
+        table(context.out, &runs, &settings)?;
     }
-    for Member { name, destination, summary } in &found.runs {
+    for Member { name, destination, summary } in &runs {
         if let Some(problem) = &summary.problem {
             let command = if summary.state == State::Damaged { "verify" } else { "ls" };
             let run = shell_word(destination);
@@ -81,8 +101,11 @@ pub(super) fn print(context: &mut Context<'_>) -> Result<bool, Failure> {
     Ok(true)
 }
 
-fn run_data(Member { name, destination, summary }: &Member) -> RunData<'_> {
+fn run_data<'a>(
+    (Member { name, destination, summary }, settings): (&'a Member, &'a Settings),
+) -> RunData<'a> {
     RunData {
+        settings,
         name,
         destination: destination.display().to_string(),
         state: summary.state.word(),
@@ -96,10 +119,11 @@ fn run_data(Member { name, destination, summary }: &Member) -> RunData<'_> {
     }
 }
 
-fn table(out: &mut dyn Write, runs: &[Member]) -> std::io::Result<()> {
+fn table(out: &mut dyn Write, runs: &[Member], settings: &[Settings]) -> std::io::Result<()> {
     let now = SystemClock.unix_ms();
-    let head = ["RUN", "STEP", "SIZE", "SAVED", "STATE", "BEST", "METRICS", "BRANCH OF"];
-    let row = |Member { name, summary, .. }: &Member| {
+    let head =
+        ["RUN", "STEP", "SIZE", "SAVED", "STATE", "BEST", "METRICS", "SETTINGS", "BRANCH OF"];
+    let row = |(Member { name, summary, .. }, settings): (&Member, &Settings)| {
         let best = |Best { metric, value, step, .. }: &Best| {
             format!("{metric}={} at step {step}", text::number(*value))
         };
@@ -112,10 +136,11 @@ fn table(out: &mut dyn Write, runs: &[Member]) -> std::io::Result<()> {
             Some(summary.state.word().into()),
             summary.best.as_ref().map(best),
             has_metrics.then(|| first_metrics(&summary.metrics)),
+            settings::in_words(settings),
             summary.branch_of.as_ref().map(|it| format!("{} at step {}", it.run, it.step)),
         ]
     };
-    let cells: Vec<_> = runs.iter().map(row).collect();
+    let cells: Vec<_> = runs.iter().zip(settings).map(row).collect();
     // Show a column after STATE only if it has a value.
     let is_shown = |column: &usize| *column <= 4 || cells.iter().any(|row| row[*column].is_some());
     let columns: Vec<usize> = (0..head.len()).filter(is_shown).collect();

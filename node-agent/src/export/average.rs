@@ -6,7 +6,7 @@
 use std::{collections::HashMap, rc::Rc};
 
 use tierkeep::{
-    format::paths::CheckpointKey,
+    format::{manifest::script, paths::CheckpointKey},
     restore::{
         copy::history,
         reader::{Reader, StepInfo},
@@ -28,6 +28,8 @@ use crate::{
 };
 
 const CARD: &str = "README.md";
+/// Begins the tags by which `keep_epochs` keeps its steps (`python/tierkeep/_job/loop/loop.py`).
+const EPOCH: &str = "epoch%";
 
 /// The steps that the arguments select, oldest first. The last one is `newest`. Empty without these flags.
 pub(super) fn choose(
@@ -52,8 +54,13 @@ pub(super) fn choose(
         Failure::own(NOT_FOUND, why, hint)
     };
     if let Some(count) = args.average_last {
-        let older = steps.len().checked_sub(count.into());
-        steps.drain(..older.ok_or_else(|| lacks(format!("fewer than {count} steps")))?);
+        let all = steps.len();
+        steps = last_of_series(reader, steps, count.into());
+        if steps.len() < count.into() {
+            let series = " of a regular series, as keep_every and keep_epochs give";
+            let which = if all < count.into() { "" } else { series };
+            return Err(lacks(format!("fewer than {count} steps{which}")));
+        }
     } else {
         steps.retain(|info| args.average.contains(&info.key.step.0));
         let is_missing = |step: &&u64| steps.iter().all(|info| info.key.step.0 != **step);
@@ -68,6 +75,30 @@ pub(super) fn choose(
         print_line(&format!("warning: {} has NaN or infinity, so the mean may too", info.key));
     }
     Ok(steps)
+}
+
+/// Up to `count` of the last `steps`, without those that only the clock, a pin or an old best value has kept.
+/// If the last one is among the kept epochs, only those count.
+fn last_of_series(reader: &Reader, mut steps: Vec<StepInfo>, count: usize) -> Vec<StepInfo> {
+    let ends_epoch = |info: &StepInfo| info.tags.iter().any(|tag| tag.starts_with(EPOCH));
+    let kept_for = reader.kept_for(&steps);
+    let Some(newest) = steps.pop() else { return steps };
+    let is_by_clock = |info: &StepInfo| {
+        let shard = info.shards.first().and_then(|it| reader.shard(&info.key, it.rank).ok());
+        shard.is_some_and(|it| script::is_by_clock(it.manifest_bytes()))
+    };
+    let is_regular = |info: &StepInfo| {
+        let reasons = kept_for.as_ref().and_then(|all| all.get(&info.key));
+        let has = |reason| reasons.is_some_and(|all| all.contains(&reason));
+        let is_singled_out = ["keep_best", "pin", "tag"].into_iter().any(has) && !has("keep_last");
+        has("keep_every") || ends_epoch(info) || !(is_singled_out || is_by_clock(info))
+    };
+    let counts =
+        |info: &StepInfo| if ends_epoch(&newest) { ends_epoch(info) } else { is_regular(info) };
+    let mut series = Vec::from_iter(steps.into_iter().rev().filter(counts).take(count - 1));
+    series.reverse();
+    series.push(newest);
+    series
 }
 
 /// Makes the floats of `newest`, which is the plan of the last of `steps`, the mean of all of them.

@@ -78,6 +78,8 @@ use crate::{
 enum Format {
     Safetensors,
     Torch,
+    /// A file of Lightning, which the Python package writes.
+    Lightning,
     /// A folder with files as `save_pretrained` of transformers writes them.
     Folder,
 }
@@ -156,7 +158,7 @@ pub(crate) fn run(context: &mut Context<'_>, args: &cli::Export) -> Result<i32, 
     let card =
         args.downloaded.as_deref().or(args.config.as_deref()).map(model_card::files).transpose()?;
     let mut reader = context.open()?;
-    let step = args.average.iter().max().copied().or(args.which.step);
+    let step = args.average.iter().max().copied().map(cli::StepChoice::Number).or(args.which.step);
     let which = cli::CheckpointArgs { step, attempt: args.which.attempt };
     let (key, savers) = choose(&mut reader, &which, Purpose::Read)?;
     let open = |info: StepInfo| -> Result<_, Failure> {
@@ -192,6 +194,7 @@ pub(crate) fn run(context: &mut Context<'_>, args: &cli::Export) -> Result<i32, 
     choice.check(format == Format::Folder)?;
     let export = Export { args, key, sources, models, averaged, choice, module };
     let outcome = match format {
+        Format::Lightning => Outcome::ForPython(python::lightning(args)?),
         _ if args.state => state::write(&export, format, card)?,
         Format::Folder => export.folder(card)?,
         _ => export.file(format)?,
@@ -412,10 +415,12 @@ fn format_of(to: &Path) -> Result<Format, Failure> {
     match to.extension().and_then(|e| e.to_str()) {
         Some("safetensors") => Ok(Format::Safetensors),
         Some("pt" | "pth") => Ok(Format::Torch),
+        Some("ckpt") => Ok(Format::Lightning),
         _ => Err(Failure::own(
             USAGE,
             format!("{}: unknown file extension", to.display()),
-            "end the name in .safetensors, in .pt or .pth for torch.load, or in / for a folder",
+            "end the name in .safetensors, in .pt or .pth for torch.load, in .ckpt for Lightning, or in / \
+             for a folder",
         )),
     }
 }

@@ -37,6 +37,7 @@ impl Task {
                     (NOT_FOUND, "--config names no folder, and a download from the Hub".into())
                 }
                 "merge" => (USAGE, "--merge".into()),
+                "lightning" => (USAGE, "a .ckpt file".into()),
                 format => (USAGE, format!("--format {format}")),
             };
             return Err(Failure::own(
@@ -79,6 +80,21 @@ pub(super) fn download(args: &cli::Export) -> Option<Task> {
     let name = given.strip_prefix("hf://").or(is_name.then_some(given))?;
     let patterns: Vec<&str> = PATTERNS.split(' ').chain(["*.py"]).collect();
     Some(Task { kind: "download", details: json!({ "name": name, "patterns": patterns }) })
+}
+
+/// The task for a `.ckpt` file.
+pub(super) fn lightning(args: &cli::Export) -> Result<Task, Failure> {
+    let selects = !args.include.is_empty() || args.prefix.is_some() || !args.rename.is_empty();
+    let averages = !args.average.is_empty() || args.average_last.is_some();
+    if selects || averages || args.weights.is_some() || args.dtype.is_some() {
+        let why = "a .ckpt file has the whole model as it was saved";
+        return Err(Failure::own(
+            USAGE,
+            why,
+            "to select, average or cast tensors, end the name in .pt",
+        ));
+    }
+    Ok(Task { kind: "lightning", details: json!({ "has_state": args.state }) })
 }
 
 /// The task for `--merge`. `None` if there is nothing to merge.

@@ -88,9 +88,11 @@ evaluate = lambda model: 200 - step
 """
     script = code("guides/loop.md")[0] + "print(loop.start, step)\n"
     assert run(names + script + script, tmp_path) == "0 200\n200 200\n"
-    of_epochs = code("guides/loop.md")[1]
-    lines = run(names + of_epochs + of_epochs, tmp_path).splitlines()
-    assert [line.partition(":")[0] for line in lines] == [f"epoch {epoch}" for epoch in range(4)]
+    *of_epochs, of_stages = code("guides/loop.md")[1:]
+    lines = run(names + "step = 0\n" + "".join(of_epochs * 2), tmp_path).splitlines()
+    assert [line.partition(":")[0] for line in lines] == [f"epoch {n}" for n in range(4)] * 2
+    script = of_stages + "print(step, state['optimizer'].param_groups[0]['lr'])\n"
+    assert run(names + script + script, tmp_path) == "15 0.0001\n" * 2
 
 
 @pytest.mark.long

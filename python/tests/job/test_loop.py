@@ -288,9 +288,22 @@ def test_jax_script_that_bypasses_loop_state_is_noticed(run, caplog):
             state = Frozen(state.weights + 1) if step > 1 else state
         (text,) = warnings(caplog)
         assert "step 2 is saved with the JAX arrays from before the loop" in text
+    with tierkeep.Checkpointer(run) as ckpt:
         loop = ckpt.loop(state, 4)
         with pytest.raises(tierkeep.InvalidError, match="without reading it"):
             loop.state = Frozen(state.weights + 1)
+
+
+def test_jax_stage_that_gets_the_first_state_again_continues_the_last_one(run):
+    import jax
+
+    for totals in ([2], [2, 3], [2, 5]):
+        state = Frozen(jax.numpy.zeros(1))
+        with tierkeep.Checkpointer(run) as ckpt:
+            for total in totals:
+                for _ in (loop := ckpt.loop(state, total)):
+                    loop.state = Frozen(loop.state.weights + 1)
+        assert loop.state.weights.item() == total
 
 
 @pytest.mark.parametrize("assigns", [True, False])

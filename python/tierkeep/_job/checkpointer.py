@@ -7,6 +7,7 @@ owns the rank, `Restorer` begins and resumes, `Schedule` chooses the steps to sa
 
 from __future__ import annotations
 
+import functools
 import inspect
 import logging
 import os
@@ -475,6 +476,7 @@ class Checkpointer:
         *,
         epochs: int | None = None,
         accumulate: int | None = None,
+        keep_epochs: int | None = None,
         **restore: Any,
     ) -> Loop:
         """Restores `state`, and returns a `Loop` over the steps that remain to be trained. Steps
@@ -491,6 +493,10 @@ class Checkpointer:
         `tierkeep export`. That step may be half trained, so the next start continues from the
         checkpoint before it, as it does after an exception. To end a run early and for good, call
         `Loop.finish`.
+
+        A script may run several loops in a row, and change anything between them. Their `total`
+        and `epochs` count from the beginning of the run. A loop that follows a completed one begins
+        with the state as the script has left it.
 
         When the job receives one of the `stop_signals`, or you press Ctrl-C once, all ranks save
         the same step within seconds, regardless of `every`. The loop then closes the Checkpointer,
@@ -514,6 +520,8 @@ class Checkpointer:
                 batches of one epoch and the first of the next. If you pass `epochs`, a list never
                 spans two epochs, so the last list of an epoch may be shorter. All batches but
                 the last are copies, unless they come from a list or from a loader's workers.
+            keep_epochs: Save the last step of each epoch, and keep those of this many epochs.
+                `len(data)` must work.
             restore: All other keyword arguments, such as `strict=False`, are passed to the method
                 `restore`. If you pass `read_only=True`, the loop also saves nothing.
 
@@ -538,7 +546,9 @@ class Checkpointer:
             accumulate = at_least_one("accumulate", accumulate)
             if data is None:
                 raise InvalidError("accumulate is a number of batches for each step: add data=")
-        return Loop(self, state, limit, data, accumulate, restore)
+        if keep_epochs is not None:
+            keep_epochs = at_least_one("keep_epochs", keep_epochs)
+        return Loop(self, state, limit, data, accumulate, keep_epochs, restore)
 
     # -- reading -------------------------------------------------------------------------------
 
@@ -713,7 +723,8 @@ class Checkpointer:
             rollback_to=request_back,
         )
         try:
-            return self._restorer.restore(found, state, request)
+            fill = functools.partial(self._restorer.restore, state=state, request=request)
+            return self._restorer.around_fill(found, fill)
         except CorruptError as error:
             if found and not read_only and step is None and not self._restorer.is_parent(found):
                 add_note(error, "The next start skips this step and restores the one before")

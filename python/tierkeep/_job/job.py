@@ -322,6 +322,7 @@ class Job(Finder):
         error: BaseException | None = None,
         *,
         stopped_at: int | None = None,
+        is_finished: bool = False,
         then: Callable[[], None] = lambda: None,
     ) -> None:
         """Closes the job. Unlike `stop`, it also does so in a notebook.
@@ -330,6 +331,7 @@ class Job(Finder):
             error: has ended the training. The job then closes within seconds, and raises nothing.
             stopped_at: the saved step at which a signal has cut the training short. The job then
                 exits, if `Stop.exits`.
+            is_finished: no step is left to train.
             then: runs when the newest step is stored.
         """
         if error is not None:
@@ -339,6 +341,7 @@ class Job(Finder):
         received = _stop.first_signal()  # Closing forgets a Ctrl-C.
         if stopped_at is not None:
             self._begin_stop()
+        self._closer.is_finished = is_finished
         self._ckpt.close()
         then()
         if stopped_at is not None:

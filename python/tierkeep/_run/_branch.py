@@ -59,14 +59,18 @@ class Branch:
         self.reader: Reader | None = None
         self.found: Found | None = None
 
+    def open(self) -> Reader:
+        """The parent's tiers."""
+        options = dict(self._session.storage_options or {}) if is_url(self._source) else {}
+        return Reader(self._source, self._session.ram_dir, options)
+
     def find(self, *, read_only: bool) -> Found:
         """All ranks call this, unless `read_only`."""
         session = self._session
         if self.is_own_run():
             raise self.own_run_error()
-        options = dict(session.storage_options or {}) if is_url(self._source) else {}
         try:
-            reader = Reader(self._source, session.ram_dir, options)
+            reader = self.open()
             step = _newest(reader) if self._step is None else self._step
             found = reader.choose_for(session.rank, step)
         except CheckpointNotFoundError as error:

@@ -73,6 +73,8 @@ class Closer:
         self._session, self._restorer, self._schedule = session, restorer, schedule
         self._saver, self.saves, self._publisher = saver, saver.saves, saver.publisher
         self.left_step = LeftStep(session)
+        #: Set by a loop or a trainer that has no step left to train.
+        self.is_finished = False
         # A script may train within an `except` block, as after a first try has run out of memory.
         self._earlier_error = id(sys.exc_info()[1])
 
@@ -102,6 +104,10 @@ class Closer:
         try:
             if failed:
                 _abort.note_error(self._session)
+            elif self._session.opened is not None and (
+                self.is_finished or self._schedule.is_stopping
+            ):
+                self._session.handle.note_outcome(bool(self.is_finished))
             self._end_checks()
             self._store_last_save(timeout_s, left, failed=failed)
             self._report_stop()
@@ -158,6 +164,18 @@ class Closer:
             self._session.promote(saved)
         self._saver.save(step, state, metrics, [*left_tags(saved), *tags])
 
+    def save_reported_step(self) -> None:
+        """An exception has ended a step that has a score, as when a sweep prunes its trial. Other
+        ranks may never get here, so only a single one can store that.
+        """
+        if self._session.world_size > 1:
+            return
+        saved = self.saves.saved_step()
+        with contextlib.suppress(TierkeepError, RuntimeError):  # The script's error says more.
+            left = self.left_step.take(self._restorer.newest_step, saved)
+            if left is not None and left.metrics and not left.is_complete:
+                self.save_for_readers(left.step, saved, left.state(), left.metrics)
+
     def save_left_step(self) -> None:
         """Before a clean close: stores a last step that is not saved, only for readers.
 
@@ -167,6 +185,7 @@ class Closer:
         session, saved = self._session, self.saves.saved_step()
         self.left_step.report_close(None if self.is_failing() else self._restorer.newest_step)
         if self.is_failing():
+            self.save_reported_step()
             return
         try:
             if (left := self.left_step.take(self._restorer.newest_step, saved)) is None:
@@ -232,6 +251,7 @@ class Closer:
         because there is an exception already.
         """
         session = self._session
+        self.save_reported_step()
         session.begin_closing()
         _abort.note_error(session)
         if self._publisher is not None:

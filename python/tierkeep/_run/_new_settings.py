@@ -57,6 +57,15 @@ class NewSettings:
             settings = tuning.of_script() | _class_of(tuning) | self._hardware
             self._script.record_settings(settings, replaces=False)
 
+    def begin_stage(self, state: Any) -> None:
+        """The script has set up `state` for another loop, whose edits count from here."""
+        self._script.record_settings(
+            dict.fromkeys(self._starts.outdated(state), MISSING), replaces=True
+        )
+        self._starts.note(state, again=True)
+        for tuning in self._starts.tunings(state):
+            self._script.record_settings(tuning.of_script() | _class_of(tuning), replaces=True)
+
     def restored(
         self, state: Any, record: Values, *, applies: bool | None, constants: Collection[str] = ()
     ) -> Callable[[str], bool]:

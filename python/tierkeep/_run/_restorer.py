@@ -186,6 +186,11 @@ class Restorer:
         self._metrics: _metrics.Saved = {}
         #: Whether the job will call `begin_steps`. If not, a restore puts everything back at once.
         self.begins_later = False
+        #: For `_job/loop/stages.py`: the last loop if it is complete, what goes around the second
+        #: half of `Checkpointer.restore`, and whether that restores the end of an earlier loop.
+        self.ended_stage: Any = None
+        self.around_fill: Callable[..., Restored | None] = lambda found, fill: fill(found)
+        self.is_past_stage = False
         self.script = Script(session.rank, session.world_size, session.trainable, self.gradients)
         self.new_settings = NewSettings(self.script, session.rank, session.world_size)
         self.sources = Sources(session, self.script)
@@ -262,7 +267,7 @@ class Restorer:
                 self.failed_step, self._lacks_source = None, False
             if request.is_training_state:
                 self._begin_training(state, restored.state if restored else state, request)
-                if found is not None and self._session.status.is_automatic:
+                if found and self._session.status.is_automatic and not self.is_past_stage:
                     self._session.status.resumed(found.step)
             if self.begins_later:  # The job may have no step left.
                 _metrics.fill(self.gradients.modules, self._metrics)
@@ -382,7 +387,7 @@ class Restorer:
     def _note_source(self, found: Found) -> None:
         """Raises if `init_from` or `resume_from` is new, and `found` takes its place."""
         source = self.init_from or self.resume_from
-        if source is None:
+        if source is None or self.is_past_stage:
             return
         record = split_record(found.tree)[1]
         if self.branch is not None and self.is_parent(found):

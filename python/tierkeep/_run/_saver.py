@@ -72,6 +72,10 @@ class Saver:
 
         metadata = (numbers(metrics), [*words("tags", tags), *own_tags])
         may_skip = self._policy.busy == "skip" if self._policy.busy else is_scheduled
+        if not self._session.handle.is_newest_saved(number):
+            self._restorer.script.record_clock(
+                is_scheduled and bool(self._policy.auto) and not any(metadata)
+            )
         beside, last = self._restorer.to_save(state), self.saves.newest
         if self._session.handle.is_newest_saved(number):
             save = self._save_again(number, beside, metadata, is_scheduled=is_scheduled)

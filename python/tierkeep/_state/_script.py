@@ -250,7 +250,7 @@ class Script:
         # Those of the current state, by the model's id.
         self._trained: dict[int, Trained] = {}
         self._stored: dict[str, str] | None = None
-        self._has_begun = self.has_saved = False
+        self._has_begun = self.has_saved = self._is_by_clock = False
         self._inputs: Inputs = {}
         self._changes: dict[str, Any] = {}
         #: The requests to go back that the run has carried out. It is changed in place.
@@ -283,6 +283,11 @@ class Script:
             self._has_continued = True
             self.record_named(record.named)
             self.record_parent(record.parent)
+
+    def record_clock(self, is_by_clock: bool) -> None:
+        """Whether only the clock asks for the next save, which a mean of steps then leaves out."""
+        if is_by_clock != self._is_by_clock:
+            self._is_by_clock, self._stored = is_by_clock, None
 
     def record_rollbacks(self, requests: Iterable[str]) -> None:
         """Adds `requests` to those in all later saves, where the core reads them."""
@@ -355,6 +360,7 @@ class Script:
                 **({"replaced": self._replaced} if self._replaced else {}),
                 **({"param_devices": self._devices} if set(self._devices) - {"cpu"} else {}),
                 **({"branch_of": self._parent._asdict()} if self._parent else {}),
+                **({"by_clock": True} if self._is_by_clock else {}),
                 **({"rollbacks": sorted(self.rollbacks)} if self.rollbacks else {}),
             }
             self._stored = {"text": json.dumps(members)}

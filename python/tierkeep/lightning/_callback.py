@@ -253,7 +253,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if not (start := self._forget(trainer)):
             return
         try:
-            start.job.end(stopped_at=stopped_at)
+            start.job.end(stopped_at=stopped_at, is_finished=start.is_finished)
         except KeyboardInterrupt:  # Lightning would exit too, and leave Ctrl-C ignored for good.
             signals.exit_as_interrupted()
 

@@ -78,6 +78,11 @@ def with_omitted(checkpoint: dict[str, Any], trainer: Any) -> dict[str, Any]:
     return checkpoint
 
 
+def take_omitted(checkpoint: dict[str, Any]) -> list[str]:
+    """Removes the record of the omitted hyperparameters, and returns their names."""
+    return [name for names in checkpoint.pop(_OMITTED, {}).values() for name in names]
+
+
 def check_complete(checkpoint: Mapping[str, Any], cls: Any, given: Collection[str]) -> None:
     """Raises if the constructor of `cls` would get another value for an omitted hyperparameter."""
     parameters = inspect.signature(cls.__init__).parameters

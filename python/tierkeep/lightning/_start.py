@@ -15,7 +15,7 @@ from tierkeep._job.decisions import Origin
 from tierkeep._job.experiment import Experiment
 from tierkeep._job.job import Job
 from tierkeep._job.patches import replaced
-from tierkeep._job.stop_rules import StopRules, log_no_step_left
+from tierkeep._job.stop_rules import PAUSED, StopRules, log_no_step_left
 from tierkeep._restore._request import Request
 from tierkeep._run._branch import is_of_other_tool
 from tierkeep._state._rng import Rng
@@ -185,6 +185,12 @@ class Start:
         if not is_below_minimum:
             self.rules.log_resume(self.rest.stop_record, _steps.step_of(trainer))
         return not _compat.stops(trainer)
+
+    @property
+    def is_finished(self) -> bool:
+        """At the end of `fit`: whether the next start has nothing to train."""
+        is_paused = self.trainer.should_stop and self.rest.stop_record in (None, PAUSED)
+        return not is_paused or 0 <= self.trainer.max_steps <= self.trainer.global_step
 
     def compare(self, experiment: Experiment | None, *, is_finished: bool) -> None:
         """Raises if this job is another experiment than that of the run."""

@@ -292,7 +292,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             start.subclass.end(start.ending.will_continue(self._stop.has_happened))
             training.end()
 
-        start.job.end(stopped_at=stopped_at, then=clean_up)
+        is_finished = not start.ending.will_continue(self._stop.has_happened)
+        start.job.end(stopped_at=stopped_at, is_finished=is_finished, then=clean_up)
 
 
 def has_ended(state: TrainerState) -> bool:

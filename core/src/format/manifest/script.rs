@@ -25,10 +25,19 @@ pub(crate) fn rollbacks(manifest: &[u8]) -> Vec<String> {
     member("rollbacks", manifest).unwrap_or_default()
 }
 
+/// Whether only the clock has asked for this save, so that another start would have chosen another step.
+#[must_use]
+pub fn is_by_clock(manifest: &[u8]) -> bool {
+    member("by_clock", manifest).unwrap_or(false)
+}
+
+/// The record, as Python writes JSON.
+pub(crate) fn text(manifest: &[u8]) -> Option<String> {
+    after(r#""tierkeep._merge:Gap",["text","#, &String::from_utf8_lossy(manifest))
+}
+
 fn member<T: DeserializeOwned>(name: &str, manifest: &[u8]) -> Option<T> {
-    let record: String =
-        after(r#""tierkeep._merge:Gap",["text","#, &String::from_utf8_lossy(manifest))?;
-    after(&format!("\"{name}\":"), &record)
+    after(&format!("\"{name}\":"), &text(manifest)?)
 }
 
 fn after<T: DeserializeOwned>(key: &str, json: &str) -> Option<T> {

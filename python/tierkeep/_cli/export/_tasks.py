@@ -43,7 +43,7 @@ def export(arguments: list[str]) -> int:
     try:
         if task["kind"] == "download":
             return export(_with(arguments, f"--downloaded={_download(**task['details'])}"))
-        _write(task)
+        (_write_file if task["kind"] == "lightning" else _write)(task)
     except ModuleNotFoundError as error:
         print(f"error: this export needs the Python module {error.name}", file=sys.stderr)
         print("hint: run the command in the job's Python environment", file=sys.stderr)
@@ -73,9 +73,22 @@ def _download(name: str, patterns: list[str]) -> str:
         ) from error
 
 
+def _write_file(task: dict[str, Any]) -> None:
+    to = Path(task["to"])
+    with _staged(to.parent) as folder:
+        importlib.import_module("tierkeep._cli.export._lightning").write(folder / to.name, task)
+    if task["json"]:
+        data = {key: task[key] for key in ("step", "attempt", "to")}
+        print(json.dumps(data | {"format": "lightning", "bytes": to.stat().st_size}, indent=2))
+    else:
+        print(f"step {task['step']} of attempt {task['attempt']}: written to {_shown(task['to'])}")
+
+
+def _shown(path: str) -> str:
+    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in path)
+
+
 def _write(task: dict[str, Any]) -> None:
-    for number in (signal.SIGINT, signal.SIGTERM):  # These must remove the unfinished files.
-        signal.signal(number, lambda number, _: sys.exit(128 + number))
     with _staged(Path(task["to"])) as folder:
         writer = importlib.import_module(f"tierkeep._cli.export._{task['kind']}")
         stored = TaskCheckpoint(task)
@@ -95,7 +108,7 @@ def _write(task: dict[str, Any]) -> None:
     else:
         tool = stored.manager if task["kind"] == "native" else task["kind"]
         what = "the merged model" if is_model else f"the state for {tool}"
-        to = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in task["to"])
+        to = _shown(task["to"])
         line = f"step {task['step']} of attempt {task['attempt']}: {what} written to {to}"
         print(line, *(files if is_model else ()), sep="\n  ")
 
@@ -103,6 +116,8 @@ def _write(task: dict[str, Any]) -> None:
 @contextlib.contextmanager
 def _staged(to: Path) -> Iterator[Path]:
     """A folder whose content moves to `to` when all of it is written. Nothing is replaced."""
+    for number in (signal.SIGINT, signal.SIGTERM):  # These must remove the unfinished files.
+        signal.signal(number, lambda number, _: sys.exit(128 + number))
     is_new = not to.is_dir()
     to.mkdir(parents=True, exist_ok=True)
     try:
@@ -113,7 +128,7 @@ def _staged(to: Path) -> Iterator[Path]:
             last = (".metadata", "model.safetensors", "model.safetensors.index.json")
             names = sorted(os.listdir(folder), key=last.__contains__)
             if taken := [one for one in names if (to / one).exists()]:
-                raise FileExistsError(f"{to / taken[-1]} already exists: name another folder")
+                raise FileExistsError(f"{to / taken[-1]} already exists: choose another name")
             for path in folder.rglob("*"):
                 sync(path)
             for one in names:

@@ -150,6 +150,13 @@ class Data:
         self._has_read_all = is_last and self.reader.rows() == self._at.rows
         return batch
 
+    def leave(self) -> None:
+        """Ends an epoch whose batches are all read, as a plain `for` loop does. PyTorch's sampler
+        then draws from its generator, which other data may share.
+        """
+        if self._at.batches == self._length and is_loader(self.reader.data):
+            next(self._first_iterator() if self._iterator is None else self._iterator, None)
+
     def begin(self) -> None:
         """For a framework, which ends the epochs itself: does what its `iter` would do."""
         self._iterator = self._first_iterator()

@@ -9,8 +9,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 
 class Report(NamedTuple):
@@ -49,6 +50,21 @@ class Epochs:
         count = min(accumulate, self.length - self.batches)
         self.batches += count
         return count
+
+
+class EpochBatches:
+    """The batches that remain of one epoch, for a function that expects a loader."""
+
+    def __init__(self, rest: Iterator[Any], start: int, length: int) -> None:
+        self._rest, self._length = rest, length
+        #: The index of the first batch in its epoch.
+        self.start = start
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._rest
+
+    def __len__(self) -> int:
+        return self._length
 
 
 def steps_for(batches: int, accumulate: int) -> int:

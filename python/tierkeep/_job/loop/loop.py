@@ -10,11 +10,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import logging
 import signal
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, Protocol
 
 from tierkeep._base import _status
@@ -24,9 +25,11 @@ from tierkeep._base.settings._checks import flag, numbers
 from tierkeep._job import edits, launcher
 from tierkeep._job.decisions import Action
 from tierkeep._job.job import Job, Saves
+from tierkeep._job.loop.epochs import EpochBatches, steps_for
 from tierkeep._job.loop.old_arrays import OldArrays
 from tierkeep._job.parts import parts_of
 from tierkeep._job.patches import replaced
+from tierkeep._restore._request import Request
 from tierkeep._run import _abort, _stop
 from tierkeep._run._restorer import FINISHED
 from tierkeep._state import _script
@@ -83,15 +86,17 @@ class Loop:
         limit: Limit,
         data: Any,
         accumulate: int | None,
+        keep_epochs: int | None,
         restore: Mapping[str, Any],
     ) -> None:
         # Only here: adapters do not need them.
         from tierkeep._job.loop.batches import Batches
         from tierkeep._job.loop.progress import Progress
+        from tierkeep._job.loop.stages import Stage
 
         self._ckpt = ckpt
         self._parts = session, restorer, *_ = parts_of(ckpt)
-        self._accumulate = accumulate
+        self._accumulate, self._keep_epochs = accumulate, keep_epochs
         self._batches = Batches(data)
         self._saves = not flag(restore.get("read_only"))
         #: Whether `tierkeep run` has started the script for this run, and waits for its reports.
@@ -113,9 +118,23 @@ class Loop:
                 f"the state is a {type(state).__name__}, which has no place for the position in "
                 'the data: pass a dict, as in {"model": model}'
             )
-        self._progress = Progress(state, data, accumulate or 1, session)
+        self._stage = stage = Stage(self._parts, dict(restore))
+        earlier = stage.previous.progress if stage.previous else None
+        is_ahead = stage.goes_back and stage.is_live  # Its data may have been read further.
+        self._progress = Progress(
+            state, data, accumulate or 1, session, None if is_ahead else earlier
+        )
+        self._progress.ends = stage.ends
+        if earlier is not None:
+            restorer.new_settings.begin_stage(state)
         if limit.epochs is not None:
             self._length("epochs=")
+        elif keep_epochs is not None and ckpt.world_size > 1:
+            raise InvalidError(
+                "keep_epochs needs epochs= in place of total, so that all ranks agree"
+            )
+        elif keep_epochs is not None:
+            self._length("keep_epochs=")
         reader = self._progress.data and self._progress.data.reader
         rows = reader.batch_size() * (accumulate or 1) if reader else 0
         #: Whether the step has the last batch of an epoch of this rank's data.
@@ -125,35 +144,49 @@ class Loop:
             self._save_beside(self._progress.objects())
 
         try:
-            self.restored: Restored | None = ckpt.restore(state, **restore)
+            self.restored: Restored | None = stage.begin(lambda: ckpt.restore(state, **restore))
         finally:
             restorer.can_skip = restorer.begins_later = (
                 False  # The script may call `restore` itself later.
             )
         session.trainable.end_setup()
         self.start: int = self.restored.step if self.restored else 0
-        self._state = self.restored.state if self.restored else state
+        self._given = state
+        self._state = self.restored.state if self.restored else stage.live_state(state)
         self._arrays = OldArrays(self._state)
         self._must_be_read = self._state is not state and bool(self._arrays)
         record = restorer.script.saved_record if self.restored else None
-        self._progress.load(record, self.start, restorer.script.seeds)
+        if stage.is_live and earlier is not None:
+            self.start = earlier.step
+            restorer.check(self._state, Request())
+            edits.continue_in_memory(self._job, self._state)
+            restorer.prepare(self._state)
+            self._progress.follow(earlier)
+        else:
+            self._progress.load(record, self.start, restorer.script.seeds)
         self.total: int = self._enter_data(limit)
         self._progress.forget_saved()
+        if not self._was_finished():
+            with session.advisor.applied():
+                stage.check_length(self.start, self.total)
         self._check_edits(str(tuple(limit)), str(rows), record)
         self._phase = self._first_phase()
-        if self._phase is _Phase.FINISHED:
+        if self._phase is not _Phase.FINISHED and self._saves:
+            self._parts.closer.is_finished = False
+            if stage.is_live:
+                stage.keep_previous()
+            self._job.start(0 if stage.is_live else self.start, takes_ctrl_c=False)
+        elif self._phase is _Phase.FINISHED:
             self._report_finish()
-        elif self._saves:
-            self._job.start(self.start, takes_ctrl_c=False)
 
     def _save_beside(self, objects: list[Any]) -> None:
         """Until `close`, each save has the values of the progress, which cover `objects`."""
         session, restorer, *_ = self._parts
-        script = weakref.ref(restorer.script)
+        weak_restorer = weakref.ref(restorer)
 
         def release() -> None:
-            if (alive := script()) is not None:
-                alive.loop = None  # The data's workers end with its iterator.
+            if (alive := weak_restorer()) is not None:
+                alive.script.loop = alive.ended_stage = None  # The data's workers end with these.
             objects.clear()
 
         restorer.script.loop = self._progress.values
@@ -192,6 +225,17 @@ class Loop:
         return counter.epoch if counter else 0
 
     @property
+    def step(self) -> int:
+        """The number of the current step."""
+        return self._progress.step
+
+    @property
+    def batch_index(self) -> int:
+        """The index in its epoch of the current step's last batch. The first batch has index 0."""
+        counter = self._progress.epochs or self._progress.data
+        return max(counter.batches - 1, 0) if counter else 0
+
+    @property
     def ends_epoch(self) -> bool:
         """Whether the current step is the last one of an epoch. Use it for work that happens once
         per epoch, such as an evaluation. The value is correct even after you have resumed with
@@ -219,7 +263,7 @@ class Loop:
             self._save()
 
     def finish(self) -> None:
-        """Ends the run for good, for example for early stopping. Call it on every rank.
+        """Ends this loop for good, for example for early stopping. Call it on every rank.
 
         The method saves the state at once, as the checkpoint of the current step. The loop yields
         no further step, neither now nor when you start the job again.
@@ -230,6 +274,11 @@ class Loop:
             self._report_finish()
 
     def _report_finish(self) -> None:
+        # Up to release 0.4.0, a run did not record in which loop it was.
+        is_beyond = self.start > self.total or self._is_beyond_epochs
+        if self._saves and (self._stage.is_live or not is_beyond):
+            self._stage.end(self._progress, self._given, self._state)
+        self._parts.closer.is_finished |= self._saves and not self._stage.is_past
         if self._is_launched:
             launcher.finish()
 
@@ -240,21 +289,88 @@ class Loop:
         return f"Loop(step {self._progress.step} of {self.total})"
 
     def __iter__(self) -> Iterator[Any]:
+        with self._iterating():
+            while len(self):
+                yield self._begin_step()
+                self._end_step()
+
+    def epochs(self) -> Iterator[tuple[int, EpochBatches]]:
+        """Yields the number and the batches of each epoch that remains, in place of single steps.
+        The loop must have been created with `epochs=`.
+
+            for epoch, batches in ckpt.loop(state, data=loader, epochs=90).epochs():
+                train_one_epoch(model, batches)
+                scheduler.step()
+
+        Each batch is a step, and an epoch's last step includes the code that follows its batches.
+        `len(batches)` is the number of steps in a whole epoch.
+
+        After a resume in the middle of an epoch, `batches` has only the rest of that epoch, and
+        `batches.start` is the index of its first batch. The code before the batches then runs a
+        second time, so the loop restores the state again when you ask for the first batch.
+
+        Raises:
+            InvalidError: You have asked for the next epoch without reading all batches of this one.
+        """
+        counter = self._progress.epochs
+        if counter is None:
+            raise InvalidError("loop.epochs() needs the number of epochs: pass epochs= and data=")
+        fill_again, per_step = self._stage.fill_again, self._accumulate or 1
+        with self._iterating():
+            while len(self):
+                done = 0 if counter.is_at_end else counter.batches
+                epoch = counter.epoch + counter.is_at_end
+                sizes = steps_for(done, per_step), steps_for(counter.length, per_step)
+                # The generator begins only when the script asks for the first batch.
+                batches = self._rest_of_epoch(self._undoing(fill_again))
+                fill_again = None
+                yield epoch, EpochBatches(batches, *sizes)
+                is_complete = counter.epoch == epoch and counter.is_at_end
+                if not is_complete and self._phase is not _Phase.FINISHED:
+                    raise InvalidError(
+                        f"the script has not read all batches of epoch {epoch}, so the loop cannot "
+                        "tell where the next one begins. For shorter epochs, give the loader fewer "
+                        "rows. To end training early, call loop.finish()"
+                    )
+                self._end_step()
+
+    def _undoing(self, fill_again: Callable[[], object] | None) -> Callable[[], None]:
+        """The result undoes what the script does from now on, if the restored step has had that."""
+        if fill_again is None or self._must_be_read or self._arrays:
+            return lambda: None
+        numbers = contextlib.ExitStack()
+        numbers.enter_context(self._progress.keeping_numbers())
+
+        def undo() -> None:
+            with numbers, replaced(self._parts.restorer, is_past_stage=True):
+                fill_again()
+
+        return undo
+
+    def _rest_of_epoch(self, undo: Callable[[], None]) -> Iterator[Any]:
+        undo()
+        counter = self._progress.epochs
+        assert counter is not None
+        yield self._begin_step()[1]
+        while not counter.is_at_end and len(self):
+            self._end_step()
+            yield self._begin_step()[1]
+
+    @contextlib.contextmanager
+    def _iterating(self) -> Iterator[None]:
         if self._phase is _Phase.IN_STEP:
             raise InvalidError(
                 f"this loop was left in step {self._progress.step}, which may be half done: call "
                 "ckpt.loop again, which restores the newest checkpoint"
             )
-        schedule = self._parts.schedule
+        schedule, self._stage.fill_again = self._parts.schedule, None
         if self._progress.step == self.start:
             self._job.begin_steps()
         if self._saves:
             schedule.listener.take_ctrl_c()
             self._parts.closer.left_step.follow(self._note_if_left)
         try:
-            while len(self):
-                yield self._begin_step()
-                self._end_step()
+            yield
             if _stop.first_signal() == signal.SIGINT:  # It came during the last step.
                 self._job.stop(self._progress.step)
         finally:
@@ -300,25 +416,37 @@ class Loop:
 
     def _enter_data(self, limit: Limit) -> int:
         """Moves the data to its position, and returns the number of the last step."""
-        progress, skipped = self._progress, self._job.facts.skipped_steps if self._saves else 0
+        progress, stage, restorer = self._progress, self._stage, self._parts.restorer
+        fill_again, stage.fill_again = stage.fill_again, None
+        skipped = restorer.skipped_steps if self._saves and not stage.is_past else 0
         if limit.steps is not None:
             is_needed = self.start < limit.steps and not self._was_finished()
-            progress.load_position(is_needed=is_needed)
+            if not stage.is_live:
+                progress.load_position(is_needed=is_needed)
             if is_needed:
                 progress.warn_of_other_length(limit.steps)
                 progress.skip(skipped, None)
+                restorer.skipped_steps = 0
             return limit.steps
         assert limit.epochs is not None
-        progress.load_position(is_needed=True, for_epochs=True)
+        if not stage.is_live:
+            progress.load_position(is_needed=True, for_epochs=True)
         epochs = progress.count_epochs(with_all_ranks=self._saves)
         self._is_beyond_epochs = (epochs.epoch, epochs.batches) > (limit.epochs, 0)
-        if self._is_beyond_epochs and self._ckpt.rank == 0:
+        if self._is_beyond_epochs and self._ckpt.rank == 0 and not (stage.is_past or stage.is_live):
             logger.warning(
                 "epochs is %d, but this run has trained further: the state is that of step %d, "
                 "and no step is left to train",
                 *(limit.epochs, self.start),
             )
-        progress.skip(skipped, limit.epochs)
+        unfinished = epochs.epoch if epochs.batches and not epochs.is_at_end else None
+        if (
+            epochs.steps_until(limit.epochs, 1) and not self._was_finished()
+        ):  # Else a later loop skips.
+            progress.skip(skipped, limit.epochs)
+            restorer.skipped_steps = 0
+            if unfinished == epochs.epoch and not epochs.is_at_end:
+                stage.fill_again = fill_again
         total = self.start + epochs.steps_until(limit.epochs, self._accumulate or 1)
         progress.warn_of_schedule(total)
         return total
@@ -328,12 +456,14 @@ class Loop:
 
     def _check_edits(self, limit: str, rows: str, record: _script.Record | None) -> None:
         """Raises if the run is finished, but with other settings. `rows` are those of a step."""
-        if not self._saves:
+        if not self._saves or self._stage.is_past:
             return
         restorer, saved = self._parts.restorer, (record and record.inputs) or {}
         earlier, [rows_before] = saved.get(edits.LIMITS), saved.get(_ROWS, [rows])
         limits = edits.with_limit(earlier or (), limit)
         restorer.script.record_inputs({edits.LIMITS: limits, _ROWS: [rows]})
+        if self._stage.is_live:
+            return
         changed = []
         # A script may compute its batch size from its devices, and an evaluation may have no data.
         if (
@@ -349,6 +479,15 @@ class Loop:
 
     def _first_phase(self) -> _Phase:
         warn = logger.warning if self._ckpt.rank == 0 else logger.debug
+        if self._stage.is_past:
+            return _Phase.FINISHED
+        if self._stage.is_live and self.start >= self.total:
+            warn(
+                "this loop has no step to train, because the loop before it has reached step %d, "
+                "and total and epochs count from the beginning of the run",
+                self.start,
+            )
+            return _Phase.FINISHED
         if self._was_finished():
             if self._ckpt.rank == 0:
                 _status.report(
@@ -418,12 +557,17 @@ class Loop:
             with replaced(self._job.modes, is_between_steps=True):
                 self._save_last()
             self._job.stop(step)
-        if action is Action.SAVE or self._metrics is not None:
+        if action is Action.SAVE or self._metrics is not None or self._epoch_tags():
             with replaced(self._job.modes, is_between_steps=True):
                 self._save()
         elif step == self.start + 1:
             self._progress.values()  # Raises now what a save would raise hours later.
             self._parts.schedule.skip(self._state)
+
+    def _epoch_tags(self) -> list[str]:
+        """Retention keeps the newest step with each tag, so these tags take turns."""
+        count = self._keep_epochs
+        return [f"epoch%{count}={self.epoch % count}"] if count and self.ends_epoch else []
 
     def _save_last(self, tags: list[str] | None = None) -> None:
         if self._saves:
@@ -436,7 +580,9 @@ class Loop:
         if self._arrays and self._progress.step > self.start:
             self._arrays.check(self._progress.step, self._state)
         step = self._progress.step
-        save = self._ckpt.save(step, self._state, metrics=self._metrics, tags=tags or ())
+        save = self._ckpt.save(
+            step, self._state, metrics=self._metrics, tags=[*(tags or ()), *self._epoch_tags()]
+        )
         if self._reported is not None and self._metrics is not None:
             self._reported.append(save)
         self._metrics = None

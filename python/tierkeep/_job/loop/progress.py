@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import logging
@@ -26,7 +27,7 @@ from tierkeep._job.loop.epochs import Epochs, Report, agreed, steps_for
 from tierkeep._job.loop.other_loaders import OtherLoaders
 from tierkeep._restore._builder import without_tensors
 from tierkeep._run._session import Session
-from tierkeep._state import _tree
+from tierkeep._state import _markers, _tree
 from tierkeep._state._rng import Rng, for_other_gpus, for_other_rank, separate
 from tierkeep._state._script import Record, only_record
 from tierkeep._state.torch import _rates
@@ -42,10 +43,20 @@ def _note_loader(others: OtherLoaders, objects: list[Any], reader: Reader) -> No
     objects += [weakref.ref(reader.data), *reader.generators.own().values()]
 
 
-class Progress:
-    """Create it before the restore, and call `load` after it."""
+def ends_in(record: Record | None) -> list[int]:
+    """The last steps of the loops before the one that has saved this record."""
+    stored = record.loop if record else None
+    return list(_markers.below(stored, ["ends"]) or ()) if stored else []
 
-    def __init__(self, state: Any, data: Any, accumulate: int, session: Session) -> None:
+
+class Progress:
+    """Create it before the restore, and call `load` after it. `earlier` is that of the loop before,
+    whose place in the data it takes over if the data is the same object.
+    """
+
+    def __init__(
+        self, state: Any, data: Any, accumulate: int, session: Session, earlier: Progress | None
+    ) -> None:
         self._rank, self._world_size = session.rank, session.world_size
         self._accumulate = accumulate
         self._session = session
@@ -55,12 +66,15 @@ class Progress:
         self._rng = None if any(isinstance(live, Rng) for live in objects) else Rng()
         self._devices = param_devices(state)
         self._generators = Generators(data, state)
-        self._others = OtherLoaders(session.changes, parts_of(data).values())
+        self._given = data
+        self._first_numbers = {} if data is None else self._generators.watcher()()
         self._objects: list[Any] = []
-        self._first_numbers: dict[str, Any] = {}
         self.data: Data | None = None
-        if data is not None:
-            self._first_numbers = self._generators.watcher()()
+        if earlier is not None and (shared := earlier.reading_of(data)):
+            self.data, self._others, self._objects = shared
+        else:
+            self._others = OtherLoaders(session.changes, parts_of(data).values())
+        if data is not None and self.data is None:
             context = Context(
                 self._generators,
                 self._in_state,
@@ -79,8 +93,16 @@ class Progress:
         self._is_checked = False
         #: The newest step that was handed out.
         self.step = 0
+        #: The last steps of the earlier loops.
+        self.ends: list[int] = []
         #: Only with `epochs=`.
         self.epochs: Epochs | None = None
+
+    def reading_of(self, data: Any) -> tuple[Data, OtherLoaders, list[Any]] | None:
+        """What a later loop takes over, if this is its `data` too."""
+        if self.data is None or data is not self._given:
+            return None
+        return self.data, self._others, self._objects
 
     def objects(self) -> list[Any]:
         """Those whose states `values` has. The list grows when a generator reads a new loader."""
@@ -92,6 +114,8 @@ class Progress:
     def values(self) -> dict[str, Any]:
         """What a save stores. The first call checks that it can."""
         members: dict[str, Any] = {"step": self.step, "loaders": self._others.started()}
+        if self.ends:
+            members["ends"] = self.ends
         if self._rng is not None:
             members["rng"] = self._rng.state_dict()
         if self.data is None:
@@ -151,6 +175,10 @@ class Progress:
             self._unmoved = self._saved
             epoch = self._saved.get("position", {}).get("epoch", 0)
             self.data.move_to(Position(epoch), Change())
+            if self._record is not None:  # A later loop may draw from them.
+                self._generators.load(
+                    self._change(self._record).taken(self._saved.get("generators", {}))
+                )
             return
         position = self._position()
         if position is None or self._record is None:
@@ -163,12 +191,35 @@ class Progress:
         self._generators.load(change.taken(self._saved["generators"]))
         self.data.move_to(position, change)
 
+    def follow(self, earlier: Progress) -> None:
+        """In place of `load` and `load_position`, for a loop that begins with the live state. Other
+        data than that of the `earlier` loop begins the next epoch.
+        """
+        self.step = earlier.step
+        if earlier._unmoved and earlier.data is not None:
+            earlier._saved, earlier._unmoved = earlier._unmoved, {}
+            with earlier._generators.kept():
+                earlier.load_position(is_needed=True)
+        if self.data is None or earlier.data is None:
+            return
+        if self.data is earlier.data:
+            self.epochs = earlier.epochs
+            return
+        earlier.data.leave()
+        if self.data.reader.length is not None:
+            at = earlier.epochs or earlier.data
+            self.data.move_to(Position(at.epoch + (at.batches > 0)), Change())
+
+    def keeping_numbers(self) -> contextlib.AbstractContextManager[None]:
+        """Undoes what the block draws from the global generators and from those of the data."""
+        return self._generators.kept()
+
     def count_epochs(self, *, with_all_ranks: bool) -> Epochs:
         """After `load_position`: from now on, the steps follow the epochs."""
         assert self.data is not None
         own = Report(self.data.reader.length or 1, self.data.epoch, self.data.batches)
         position = self._position()
-        saved = None
+        saved = self.epochs
         is_unmoved = position is not None and (position.epoch, position.batches) == own[1:]
         if is_unmoved and "epochs" in self._saved:
             saved = Epochs(**self._saved["epochs"])

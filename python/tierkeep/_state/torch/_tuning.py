@@ -48,11 +48,16 @@ class Starts:
         #: Maps the path of each optimizer to the paths of all its settings.
         self._settings: dict[str, list[str]] = {}
 
-    def note(self, state: Any) -> None:
-        """Copies those of the objects in `state` that are new."""
+    def note(self, state: Any, *, again: bool = False) -> None:
+        """Copies those of the objects in `state` that are new. With `again`, an optimizer counts as
+        new too, unless a known scheduler still computes its rates from the old start.
+        """
         optimizers, schedulers = _objects(state)
+        known = [one.optimizer.param_groups for one in schedulers.values() if self.of(one)]
         for live in optimizers.values():
-            if self.of(live) is None:
+            if self.of(live) is None or (
+                again and all(it is not live.param_groups for it in known)
+            ):
                 self._states[id(live)] = weakref.ref(live), cloned(_options(live))
         for live in schedulers.values():
             if self.of(live) is None and isinstance(start := _state_of(live), dict):
