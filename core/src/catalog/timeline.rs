@@ -241,7 +241,10 @@ impl Timeline {
     #[must_use]
     pub fn starts_from(&self, parent: (u32, u64), before: u32) -> usize {
         let starts = self.starts.iter().rev().filter(|start| start.attempt < before);
-        let was_finished = |it: &Start| it.end == Some(End::Closed) && it.step == it.first_step();
+        let was_finished = |it: &Start| {
+            let has_ended = it.end == Some(End::Closed) || it.outcome == Some(Outcome::Finished);
+            has_ended && it.step == it.first_step()
+        };
         starts.take_while(|start| start.parent == Some(parent) && !was_finished(start)).count()
     }
 }

@@ -123,11 +123,16 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
         }
     };
     let target = Reader::open_with(&args.to, ram_dir, options)?;
+    // A final model, or a step in which a script has left its loop, follows the one that a job resumes from.
     if args.all {
-        // The step in which a script has left its loop is newer than the one that a job resumes from.
         let (last, _) = choose(&mut reader, &args.which, Purpose::Read)?;
         copy_history(context, &reader, (&key, &last), (&args.to, &target))?;
     } else if args.which.step.is_none() && args.to != args.dest {
+        let (last, savers) = choose(&mut reader, &args.which, Purpose::Read)?;
+        if last != key && !reader.is_running(&reader.attempts()?)? {
+            copy_lineage(&reader, &last, target.home())?;
+            copy_further(context, &reader, (&last, &savers), &args.to)?;
+        }
         let is_pinned = reader.pins().is_ok_and(|pins| !pins.is_empty());
         if is_pinned || reader.recorded_best().is_ok_and(|best| best.is_some()) {
             print_line(
@@ -206,6 +211,19 @@ fn copy(
     Ok(copied)
 }
 
+/// Copies a step beside the one that a job resumes from.
+fn copy_further(
+    context: &Context<'_>,
+    from: &Reader,
+    (key, savers): (&CheckpointKey, &[u32]),
+    to: &Path,
+) -> Result<(), Failure> {
+    let ranks = Vec::from_iter(savers.iter().copied().map(Rank));
+    let copied = copy(context, from, (key, savers), &from.shards(key, &ranks)?, to)?;
+    print_line(&format!("{key}: {} copied", text::bytes(copied.bytes)));
+    Ok(())
+}
+
 /// Copies the steps up to `last`. Follows the copy of `resumed`, so that no job resumes from an older step of
 /// an interrupted copy.
 fn copy_history(
@@ -221,9 +239,7 @@ fn copy_history(
             let attempt = Some(key.attempt.number);
             let (_, savers, _) =
                 from.choose(&ResumeRequest { step, attempt, accept_older: false })?;
-            let ranks = Vec::from_iter(savers.iter().copied().map(Rank));
-            let copied = copy(context, from, (key, &savers), &from.shards(key, &ranks)?, to)?;
-            print_line(&format!("{key}: {} copied", text::bytes(copied.bytes)));
+            copy_further(context, from, (key, &savers), to)?;
         }
         if *pinned {
             target.set_pin(key, true)?;

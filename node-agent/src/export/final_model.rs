@@ -2,8 +2,9 @@
 
 use tierkeep::{
     catalog::resume_point::ResumeRequest,
-    ids::Step,
-    restore::{gather::packed, reader::Reader},
+    format::paths::CheckpointKey,
+    ids::{Rank, Step},
+    restore::{gather::packed, reader::Reader, shard::ShardReader},
     state::value::Value,
 };
 
@@ -13,11 +14,22 @@ use crate::exit::print_line;
 /// The tag of the checkpoint with the model from after the last hook (`python/tierkeep/_job/final_model.py`).
 const FINAL_MODEL: &str = "tierkeep:final-model";
 
+/// Whether the checkpoint has a final model, and no step of the training.
+pub(super) fn is_at(reader: &Reader, key: &CheckpointKey, savers: &[u32]) -> bool {
+    let shard = savers.first().and_then(|rank| reader.shard(key, Rank(*rank)).ok());
+    shard.is_some_and(|it| has_tag(&it))
+}
+
+fn has_tag(shard: &ShardReader) -> bool {
+    shard.manifest().meta.tags.iter().any(|tag| tag == FINAL_MODEL)
+}
+
 pub(super) fn report(export: &Export<'_>, reader: &Reader) {
     let Ok(tree) = packed::unpacked_tree(&export.sources[0]) else { return };
     let args = export.args;
     let step = export.key.step.0;
-    let is_newest = args.which.step.is_none() && export.averaged.is_empty();
+    let is_final = has_tag(&export.sources[0]);
+    let is_newest = args.which.step.is_none() && export.averaged.is_empty() && !is_final;
     if let Some(Value::Str(path)) = at(&tree, "trainer/state/best_model_checkpoint")
         && let Some(best) = path.rsplit('-').next().and_then(|number| number.parse().ok())
         && best != step
@@ -53,11 +65,11 @@ pub(super) fn report(export: &Export<'_>, reader: &Reader) {
              --ckpt-convert-save FOLDER"
         ));
     }
-    if export.sources[0].manifest().meta.tags.iter().any(|tag| tag == FINAL_MODEL) {
+    if is_final {
         let trained = step.saturating_sub(1);
         print_line(&format!(
-            "note: this is the final model, which hooks have changed after training. --step {trained} \
-             exports the model from before them"
+            "note: this is the final model, which the trainer has changed after the last step. --step \
+             {trained} exports the model from before that"
         ));
     }
 }

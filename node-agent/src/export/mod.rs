@@ -160,7 +160,12 @@ pub(crate) fn run(context: &mut Context<'_>, args: &cli::Export) -> Result<i32, 
     let mut reader = context.open()?;
     let step = args.average.iter().max().copied().map(cli::StepChoice::Number).or(args.which.step);
     let which = cli::CheckpointArgs { step, attempt: args.which.attempt };
-    let (key, savers) = choose(&mut reader, &which, Purpose::Read)?;
+    let (mut key, mut savers) = choose(&mut reader, &which, Purpose::Read)?;
+    if args.average_last.is_some() && final_model::is_at(&reader, &key, &savers) {
+        let trained = Some(cli::StepChoice::Number(key.step.0.saturating_sub(1)));
+        let which = cli::CheckpointArgs { step: trained, attempt: None };
+        (key, savers) = choose(&mut reader, &which, Purpose::Read)?;
+    }
     let open = |info: StepInfo| -> Result<_, Failure> {
         let sources = sources(context, args, &reader, &info.key, &context::savers(&info))?;
         Ok(Rc::new(Step { key: info.key, sources }))

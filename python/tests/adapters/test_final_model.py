@@ -1,10 +1,12 @@
 """Readers get the model that training has ended with, and a start gets that of the last step."""
 
 import copy
+import subprocess
 
 import lightning.pytorch as pl
 import pytest
 import torch
+from agents import COMMAND
 from test_second_experiment import Counter, lightning_trainer, new_accelerator, rows  # noqa: F401
 from test_transformers import Model, data
 from transformers import Trainer, TrainerCallback, TrainingArguments
@@ -66,3 +68,24 @@ def test_run_has_the_model_from_after_the_last_hook_at_each_start(train, run, ca
 def test_hook_that_keeps_or_frees_the_model_adds_no_step(train, hook, run):
     train(run, 3, hook)
     assert tierkeep.latest_step(run) == 3
+
+
+@pytest.mark.parametrize("train", WAYS[1:])
+@pytest.mark.parametrize("hook", [copy.deepcopy, lambda model: [halve(model), halve(model)]])
+def test_start_without_a_step_keeps_the_final_model_and_says_so(train, hook, run, caplog):
+    expected = train(run, 3, halve).state_dict()
+    train(run, 3, hook)
+    torch.testing.assert_close(dict(tierkeep.load(run)["model"]), expected, rtol=0, atol=0)
+    assert "ends with another model than the run's final one" in caplog.text
+
+
+def test_final_model_is_copied_but_is_no_step_of_a_mean_or_a_branch(run):
+    expected = WAYS[0](run, 3, halve).state_dict()
+    moved, mean = run.with_name("moved"), run.with_name("mean.pt")
+    subprocess.run([COMMAND, "restore", run, "--to", moved], check=True)
+    torch.testing.assert_close(dict(tierkeep.load(moved)["model"]), expected, rtol=0, atol=0)
+    words = [COMMAND, "export", run, "--prefix=model", "--average-last=2", "--to", mean]
+    assert b"steps 2, 3" in subprocess.check_output(words, stderr=subprocess.STDOUT)
+    keeper = tierkeep.lightning.CheckpointCallback(f"{run}-b", resume_from=run, resume_step=4)
+    with pytest.raises(tierkeep.InvalidError, match="is its final model"):
+        lightning_trainer(run, 5, keeper).fit(Counter(), rows())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from pathlib import Path
 from typing import Any
 
@@ -184,6 +185,7 @@ def test_finished_job_fails_for_a_hyperparameter_unless_the_same_command_may_var
 
     train(0.1, 71)
     train(0.1, 72)
+    train(time.time(), 71)
     monkeypatch.setattr("sys.argv", ["train.py", "--seed=73"])
     for edit, name in [((0.2, 71), "penalty"), ((0.1, 73), "seed"), ((0.1, 71, 2), "batch_size")]:
         with pytest.raises(tierkeep.MismatchError, match=name):

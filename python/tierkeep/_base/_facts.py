@@ -8,6 +8,8 @@ from typing import Any
 
 #: Follows a tag that is a framework's name for its checkpoint, and so does not keep that.
 NAMED = "tierkeep:named"
+#: The tag of the step with the model from after a trainer's last hook (`_job/final_model.py`).
+FINAL_MODEL = "tierkeep:final-model"
 
 
 @dataclass(frozen=True, slots=True)

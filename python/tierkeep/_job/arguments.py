@@ -39,6 +39,7 @@ _HIDDEN = "#"
 #: Deeper or longer values are data, and not arguments.
 _DEPTH_MAX = 6
 _ITEMS_MAX = 1000
+_TYPED_DIGITS_MAX = 7
 
 _CREDENTIAL = re.compile(
     r"(secrets?|passw(or)?d|passphrase|credentials?|(api|access|secret)_?key"
@@ -67,7 +68,7 @@ def of_unknown(name: str, value: Any) -> Arguments:
     """An argument that a script has defined. Each entry of a nested config is one argument."""
     entries = _entries(value)
     if entries is None or name.count(".") >= _DEPTH_MAX:
-        is_drawn = type(value) is int and value == torch.initial_seed() and _may_be_drawn(value)
+        is_drawn = _may_be_computed(value) and _may_be_drawn(value)
         effect = Effect.INCIDENTAL if _looks_incidental(value) else Effect.UNKNOWN
         effect = Effect.DOUBTFUL if is_drawn else effect
         return {name: Argument([_describe(value)], effect)}
@@ -180,6 +181,17 @@ def _looks_incidental(value: Any) -> bool:
     items = value[:_ITEMS_MAX] if isinstance(value, list | tuple) else [value]
     strings = (str(item) for item in items if isinstance(item, str | os.PathLike))
     return any(map(_LOOKS_INCIDENTAL.search, strings))
+
+
+def _may_be_computed(value: Any) -> bool:
+    """Whether this is the seed, the process id, or a number that is too long to have been typed,
+    such as the time or a mean of random rows.
+    """
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        return False
+    digits = f"{value:.11e}".partition("e")[0].strip("-0").replace(".", "")
+    is_known = type(value) is int and value in (torch.initial_seed(), os.getpid())
+    return is_known or len(digits) > _TYPED_DIGITS_MAX
 
 
 def _may_be_drawn(seed: Any) -> bool:

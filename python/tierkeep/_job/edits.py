@@ -77,6 +77,8 @@ def report(job: HasParts, step: int, changed: Iterable[Change] = (), *, is_finis
         f"experiment, {new_run(job)}"
     )
     if effects - {Effect.DOUBTFUL, Effect.INCIDENTAL} and restorer.facts.policy.check_state:
+        if run.opened is not None:  # This start says nothing about the checkpoint.
+            run.opened.note_outcome(True)
         raise MismatchError(f"{text}. To get the old model, set TIERKEEP_CHECK_STATE=0", texts)
     if run.rank == 0:
         logger.warning("%s", text)

@@ -3,23 +3,25 @@
 Weight averaging does that. `load` and `export` then get this model, but a start resumes from the
 last step, so that it can run the hooks again or train further. The final model therefore is saved
 as the next step, and marked like a step that a loop has left (`_run/_left_step.py`).
+
+A start that has trained no step never replaces a final model, because a hook may need state that no
+checkpoint has.
 """
 
 from __future__ import annotations
 
+import hashlib
 import logging
 from collections.abc import Iterator
 from typing import Any
 
 import torch
 
+from tierkeep._base._facts import FINAL_MODEL
 from tierkeep._job.parts import HasParts, parts_of
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
-
-#: `export` reads it.
-_TAG = "tierkeep:final-model"
 
 
 class FinalModel:
@@ -30,9 +32,9 @@ class FinalModel:
         self._step: int | None = None
         self._sums: dict[str, Any] = {}
 
-    def note(self, step: int, *, again: bool = False) -> None:
+    def note(self, step: int) -> None:
         """The live model is that of `step`, which may be the last one."""
-        if again or step != self._step:
+        if step != self._step:
             self._step, self._sums = step, _sums(self._model)
 
     def store(self, state: Any) -> None:
@@ -44,20 +46,47 @@ class FinalModel:
         is_freed = not any(
             _local(one).numel() for one in self._model.parameters() if _has_data(one)
         )
-        own = sums != self._sums, is_freed
+        # The last step has the adapters that a hook has merged, and `export --merge` merges them.
+        is_merged = any(".lora_" in name for name in self._sums.keys() - sums.keys())
+        own = sums != self._sums, is_freed or is_merged
         reports = session.decide(lambda: own, lambda reports: [*zip(*reports, strict=True)])
         has_changed, is_freed = map(any, reports)
         # A later stage of the script may have gone further.
-        if not has_changed or is_freed or self._step != restorer.newest_step:
+        if is_freed or self._step != restorer.newest_step:
+            return
+        digest = hashlib.sha256(ascii(sums).encode()).hexdigest()[:8]
+        tag = f"{FINAL_MODEL}:{session.world_size}:{digest}"
+        has_trained = restorer.saves.resumed_step != self._step
+        if not has_trained and session.decide(None, lambda _: self._is_stored(tag)):
+            return
+        if not has_changed:
             return
         try:
-            closer.save_for_readers(self._step + 1, self._step, state, None, [_TAG])
+            closer.save_for_readers(self._step + 1, self._step, state, None, [FINAL_MODEL, tag])
         except (InvalidError, RuntimeError) as error:
             logger.warning(
                 "hooks have changed the model after step %d, but the run has only the model from "
                 "before them, so save it from the script: %s",
                 *(self._step, error),
             )
+
+    def _is_stored(self, tag: str) -> bool:
+        """Whether the run has a final model. Warns if it is not the live one, which has `tag`."""
+        session = parts_of(self._job).session
+        reader = session.reader()
+        if (step := reader.latest_step(to_read=True)) in (None, self._step):
+            return False
+        rows = (row for row in reader.steps() if row["step"] == step and row["in_lineage"])
+        tags = [one for row in rows for one in row["tags"]]
+        is_comparable = any(one.startswith(tag.rpartition(":")[0] + ":") for one in tags)
+        if is_comparable and tag not in tags and session.is_first:
+            logger.warning(
+                "this start has trained no step, and ends with another model than the run's final "
+                "one. load and export still get that one, which is step %d. If you want the new "
+                "model, save it from the script",
+                step,
+            )
+        return FINAL_MODEL in tags
 
 
 def _sums(model: Any) -> dict[str, Any]:
@@ -70,7 +99,11 @@ def _sums(model: Any) -> dict[str, Any]:
             is_aligned = data.numel() % 8 == data.storage_offset() % 8 == 0
             total = (data.view(torch.int64) if is_aligned else data).sum()
         sums[name] = local.dtype, local.shape, total
-    return {name: (*form, total is None or int(total)) for name, (*form, total) in sums.items()}
+    settings = (vars(layer).get("generation_config") for layer in model.modules())
+    return {
+        "": [repr(one) for one in settings if hasattr(one, "to_json_string")],
+        **{name: (*form, total is None or int(total)) for name, (*form, total) in sums.items()},
+    }
 
 
 def _tensors(model: Any) -> Iterator[tuple[str, Any]]:

@@ -16,6 +16,7 @@ import os
 import shlex
 
 from tierkeep._base import _advice, _status
+from tierkeep._base._facts import FINAL_MODEL
 from tierkeep._base.settings._address import is_url, run_key
 from tierkeep._run._session import Session
 from tierkeep._state._script import Parent
@@ -78,6 +79,12 @@ class Branch:
             raise CheckpointNotFoundError(
                 f"resume_from={self._source!r} has no complete checkpoint: {error}{files}"
             ) from None
+        rows = (row for row in (reader.steps() if self._step else ()) if row["step"] == self._step)
+        if any(row["attempt"] == found.attempt and FINAL_MODEL in row["tags"] for row in rows):
+            raise InvalidError(
+                f"step {found.step} of {self._source} is its final model, and not a step of its "
+                f"training: branch from step {found.step - 1}, or pass the run as init_from"
+            )
         if not read_only:
             own = f"{found.step} {found.attempt}"
             if (agreed := session.handle.agree_on_init(own)) != own:

@@ -224,15 +224,12 @@ class Training:
     def _load_best(self, is_own: bool, load: Callable[[], None]) -> None:
         trainer, lost = self._start.trainer, self._start.lost
         self.save_last(trainer.state)  # Older releases send no event after the last evaluation.
-        if is_own:
-            self._final.note(trainer.state.global_step)
+        self._final.note(trainer.state.global_step)
         load = functools.partial(_own_weights.converting, trainer, load)
         if lost and of_first_rank(self.held.ckpt, lost == trainer.state.best_model_checkpoint):
             _best.load_from_run(trainer, self.held, load, is_own)
         else:
             load()
-        if not is_own:  # The run has that model as a step.
-            self._final.note(trainer.state.global_step, again=True)
 
     def _end_last(self, call_hooks: Callable[..., Any], *args: Any, **more: Any) -> Any:
         """The run stays open until the script's callbacks have had their last word."""
