@@ -212,3 +212,14 @@ def test_epoch_that_is_left_early_is_an_error(run, read):
         list(itertools.islice(next(epochs)[1], read))
         with pytest.raises(tierkeep.InvalidError, match="has not read all batches of epoch 0"):
             next(epochs)
+
+
+def test_restart_repeats_a_save_between_two_loops(run):
+    for total in (4, 4, 6):
+        state = {"n": torch.zeros(1)}
+        with tierkeep.Checkpointer(run) as ckpt:
+            for last in (2, total):
+                for _ in ckpt.loop(state, last):
+                    state["n"] += 1
+                ckpt.save(last, state, tags=["first" if last == 2 else "last"]).wait("disk")
+        assert [tierkeep.load(run, step=step)["n"] for step in (2, total)] == [2, total]

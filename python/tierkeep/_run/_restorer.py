@@ -191,6 +191,8 @@ class Restorer:
         self.ended_stage: Any = None
         self.around_fill: Callable[..., Restored | None] = lambda found, fill: fill(found)
         self.is_past_stage = False
+        #: The last step of the earlier loop that the state has, and the step that the run is at.
+        self.past_stage_steps: tuple[int, int] | None = None
         self.script = Script(session.rank, session.world_size, session.trainable, self.gradients)
         self.new_settings = NewSettings(self.script, session.rank, session.world_size)
         self.sources = Sources(session, self.script)

@@ -60,6 +60,14 @@ class Saver:
         self, step: int, state: Any, metrics: Mapping[str, float | None] | None, tags: Iterable[str]
     ) -> Save:
         """See `Checkpointer.save`."""
+        past = self._restorer.past_stage_steps
+        # An earlier start has made this save between two loops, and has trained on.
+        if (
+            past
+            and step == past[0]
+            and (done := self._session.handle.add_to_saved(past[1], ({}, [])))
+        ):
+            return done
         number, own_tags = self._note_save(step)
         self.attempted_step, is_scheduled = number, self._schedule.begin_save()
         self._raise_if_failing()

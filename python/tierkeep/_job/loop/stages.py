@@ -64,10 +64,12 @@ class Stage:
     def _fill(self, found: Found | None, fill: Callable[[Any], Restored | None]) -> Restored | None:
         record = split_record(found.tree)[1] if found else None
         ends, number = ends_in(record), len(self.ends)
+        is_past = found is not None and len(ends) > number
+        self._restorer.past_stage_steps = (ends[number], found.step) if found and is_past else None
         if found and self.ends and self.ends[-1] == found.step and len(ends) < number:
             self.is_live = True
             return None
-        if len(ends) <= number:
+        if not is_past:
             self.fill_again = lambda: fill(found)
             return fill(found)
         self.is_past = True
