@@ -73,6 +73,10 @@ pub(crate) fn run(cli: &Cli, out: &mut dyn Write) -> Result<i32, Failure> {
         Command::Gc(args) => on(cli, out, &args.dest, |c| {
             sweep::delete_in_each(c, (&args.sweep, args.dry_run), |c, dry| gc::run(c, args, dry))
         }),
+        // Scripts pass `--yes` for one run, so a path that is too short must not delete all runs below it.
+        Command::Rm(args) if args.sweep.yes && args.sweep.keep_runs.is_none() => {
+            on(cli, out, &args.dest, |c| rm::run(c, args, args.dry_run, true))
+        }
         Command::Rm(args) => on(cli, out, &args.dest, |c| {
             let folder = c.dest;
             sweep::delete_in_each(c, (&args.sweep, args.dry_run), |c, dry| {

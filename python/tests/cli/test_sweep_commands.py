@@ -109,6 +109,14 @@ def test_folder_of_runs_loses_only_what_was_listed_and_confirmed(sweep, words, l
     assert (sweep / "notes.txt").exists()
 
 
+def test_script_removes_a_folder_of_runs_only_if_it_says_how_many_stay(sweep):
+    before = steps(sweep)
+    command("rm", sweep, "--yes")
+    assert steps(sweep) == before
+    assert command("rm", sweep, "--yes", "--keep-runs=0").returncode == 0
+    assert not (sweep / "a").exists() and not (sweep / "b").exists()
+
+
 def exported_weight(run, *options):
     to = run.with_name("exported.pt")
     to.unlink(missing_ok=True)

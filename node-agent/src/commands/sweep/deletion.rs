@@ -40,7 +40,7 @@ pub(in crate::commands) fn delete_in_each(
         let hint = "with --json, name each run by itself: `tierkeep ls --json` lists them";
         return Err(Failure::own(USAGE, format!("{folder} contains runs"), hint));
     }
-    let chosen = choose(&runs, args.keep_runs)?;
+    let chosen = choose(&runs, args.keep_runs.filter(|count| *count > 0))?;
     let mut in_each = |is_dry_run| {
         chosen.iter().try_fold(OK, |code, run| {
             writeln!(context.out, "{} ({}):", text::safe(&run.name), run.summary.state.word())?;
@@ -60,7 +60,9 @@ pub(in crate::commands) fn delete_in_each(
         if !has_terminal() {
             let why =
                 format!("nothing was deleted in {folder}, because there is no terminal to ask on");
-            return Err(Failure::own(USAGE, why, "pass --yes to delete what is listed"));
+            let keep = args.keep_runs.unwrap_or(0);
+            let hint = format!("pass --yes --keep-runs {keep} to delete what is listed");
+            return Err(Failure::own(USAGE, why, hint));
         }
         confirm(&format!("Delete that in {}?", text::count(chosen.len(), "run")))?;
     }
