@@ -72,7 +72,7 @@ def test_hook_that_keeps_or_frees_the_model_adds_no_step(train, hook, run):
 
 @pytest.mark.parametrize("train", WAYS[1:])
 @pytest.mark.parametrize("hook", [copy.deepcopy, lambda model: [halve(model), halve(model)]])
-def test_start_without_a_step_keeps_the_final_model_and_says_so(train, hook, run, caplog):
+def test_start_without_a_step_keeps_the_final_model_and_warns(train, hook, run, caplog):
     expected = train(run, 3, halve).state_dict()
     train(run, 3, hook)
     torch.testing.assert_close(dict(tierkeep.load(run)["model"]), expected, rtol=0, atol=0)
@@ -84,8 +84,9 @@ def test_final_model_is_copied_but_is_no_step_of_a_mean_or_a_branch(run):
     moved, mean = run.with_name("moved"), run.with_name("mean.pt")
     subprocess.run([COMMAND, "restore", run, "--to", moved], check=True)
     torch.testing.assert_close(dict(tierkeep.load(moved)["model"]), expected, rtol=0, atol=0)
-    words = [COMMAND, "export", run, "--prefix=model", "--average-last=2", "--to", mean]
-    assert b"steps 2, 3" in subprocess.check_output(words, stderr=subprocess.STDOUT)
+    words = [COMMAND, "export", run, "--prefix=model", "--average-last=9", "--to", mean]
+    done = subprocess.run(words, capture_output=True, text=True)
+    assert "the history of step 3 has fewer" in done.stderr
     keeper = tierkeep.lightning.CheckpointCallback(f"{run}-b", resume_from=run, resume_step=4)
     with pytest.raises(tierkeep.InvalidError, match="is its final model"):
         lightning_trainer(run, 5, keeper).fit(Counter(), rows())

@@ -176,7 +176,8 @@ def test_export_names_the_averaged_weights(run, tmp_path, is_stochastic):
     stochastic = pl.callbacks.StochasticWeightAveraging(1.0, 1, device="cpu")
     average = stochastic if is_stochastic else pl.callbacks.WeightAveraging()
     fit(model, tmp_path, CheckpointCallback(run, every=100), average)
-    export = [COMMAND, "export", run, "--to"]
+    assert tierkeep.load(run)["model"]["count"] == model.count
+    export = [COMMAND, "export", run, "--step=12", "--to"]
     advice = subprocess.run([*export, f"{tmp_path}/model/"], capture_output=True, text=True).stderr
     subprocess.run(
         [*export, file, *re.search(r"--weights lightning[^\s,]+", advice)[0].split()], check=True

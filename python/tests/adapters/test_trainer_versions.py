@@ -23,7 +23,10 @@ def test_best_model_is_not_saved_as_the_last_step(run, tmp_path):
     best = make(tmp_path / "best", 0, callback, load_best_model_at_end=True, **options)
     best.train(resume_from_checkpoint=callback.newest(best))
     assert fingerprint(best.model) != fingerprint(last.model)
+    final = fingerprint(best.model)
     best.model.load_state_dict(tierkeep.load(run)["model"])
+    assert fingerprint(best.model) == final
+    best.model.load_state_dict(tierkeep.load(run, step=last.state.global_step)["model"])
     assert fingerprint(best.model) == fingerprint(last.model)
 
 

@@ -190,8 +190,9 @@ def test_other_model_or_data_is_not_resumed(trainer: str, run: Path) -> None:
         "model": start(trainer, run, NAME="org/chat", WEIGHTS=1),
     }.items():
         assert result.code == 1 and f"the {kind} has changed" in result.log, result.log
+    assert start(trainer, run, NAME="/moved").weights == expected
     moved = start(trainer, run, NAME="/moved", HEADS=4)
-    assert moved.weights == expected and moved.log.count("has changed") == 1, moved.log
+    assert moved.code == 1 and "the only result is the old model" in moved.log, moved.log
     assert f"the setting heads has changed: {run} has 2, this job has 4" in moved.log
     unseeded = start(trainer, run, WEIGHTS=1, DATA=1, TIERKEEP_CHECK_STATE=0)
     assert unseeded.weights == expected

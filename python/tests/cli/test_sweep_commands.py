@@ -109,7 +109,7 @@ def test_folder_of_runs_loses_only_what_was_listed_and_confirmed(sweep, words, l
     assert (sweep / "notes.txt").exists()
 
 
-def test_script_removes_a_folder_of_runs_only_if_it_says_how_many_stay(sweep):
+def test_script_removes_a_folder_of_runs_only_with_keep_runs(sweep):
     before = steps(sweep)
     command("rm", sweep, "--yes")
     assert steps(sweep) == before

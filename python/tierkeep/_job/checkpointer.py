@@ -7,7 +7,6 @@ owns the rank, `Restorer` begins and resumes, `Schedule` chooses the steps to sa
 
 from __future__ import annotations
 
-import functools
 import inspect
 import logging
 import os
@@ -723,8 +722,8 @@ class Checkpointer:
             rollback_to=request_back,
         )
         try:
-            fill = functools.partial(self._restorer.restore, state=state, request=request)
-            return self._restorer.around_fill(found, fill)
+            restorer = self._restorer
+            return restorer.around_fill(found, lambda one: restorer.restore(one, state, request))
         except CorruptError as error:
             if found and not read_only and step is None and not self._restorer.is_parent(found):
                 add_note(error, "The next start skips this step and restores the one before")
