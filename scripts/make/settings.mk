@@ -55,7 +55,7 @@ MKDOCS := $(DOCS_VENV)/bin/mkdocs
 REPORTS := build/reports
 CONSTRAINTS := python/requirements/locked/newest.txt
 # The commit of the last release. Its programs must keep working, and its jobs must survive an upgrade.
-LAST_RELEASE := b0fc44fa
+LAST_RELEASE := e003f94b
 
 # Without stored bytecode, every process would compile torch again.
 unexport PYTHONDONTWRITEBYTECODE

@@ -11,6 +11,7 @@ NOT_COVERED = {
     "docs/guides/buckets.md": "its two lines save nothing, and name a real bucket",
     "docs/guides/convert.md": "it shows parts of the scripts in examples/convert",
     "docs/guides/transformers.md": "it downloads models; the examples use the same callback",
+    "docs/start/recipes.md": "its scripts need wandb, TensorBoard and Gymnasium",
     "examples/adapters/small.py": "it is no program; the other examples import it",
     "examples/convert/before.py": "it does not use tierkeep",
     "examples/convert/task.py": "it is no program; the other scripts import it",
@@ -55,12 +56,16 @@ def train(model, optimizer, batch):
 def evaluate(model):
     return 200 - step
 """
-THREE_STEPS = """
-with tierkeep.Checkpointer("ckpt/gpt", keep_last=9) as ckpt:
-    found = ckpt.restore(state)
-    for step in range(found.step if found else 0, 3):
-        train(model, optimizer, dataset)
-        ckpt.save(step + 1, state)
+FIRST_RUN = """
+if not os.path.exists("ckpt/first"):
+    with tierkeep.Checkpointer("ckpt/first") as ckpt:
+        ckpt.save(1, state)
+"""
+PARENT = """
+if not os.path.exists("ckpt/demo"):
+    with tierkeep.Checkpointer("ckpt/demo", every=100, keep_every=100) as ckpt:
+        for step, batch in ckpt.loop(state, 300, data=loader):
+            train(model, optimizer, batch)
 """
 OLD_CHECKPOINTS = """
 from torch.distributed.checkpoint.state_dict import get_state_dict
@@ -171,43 +176,43 @@ PROGRAMS = {
     "tutorial": Program(
         "docs/start/tutorial.md", STOPPED, ["ckpt/gpt"], edits={"5_000": "105"}, weights="model"
     ),
-    "choosing": Program(
-        "docs/start/choosing.md",
-        STOPPED,
-        runs=["ckpt/gpt"],
-        before=NAMES + "total = 120\n",
-        edits={"train(state)": "train(model, optimizer, dataset)"},
-        weights="model",
-    ),
     "runs": Program(
         "docs/start/runs.md",
-        [Start("--steps 300"), Start("--steps 400 --rollback-to 200 --lr 0.001 --apply-changes")],
-        edits={
-            "saved = tierkeep.load(": "torch.manual_seed(0)  # ",
-            'print(model.load_state_dict(saved["model"]))': "",
-        },
+        [Start("--steps 300"), Start("--steps 400 --rollback-to 200 --lr 0.001")],
+        before=NAMES + FIRST_RUN,
+        edits={'Checkpointer("ckpt/demo")': 'Checkpointer("ckpt/first")'}
+        | {'load("ckpt/demo"': 'load("ckpt/first"'},
+        runs=["ckpt/demo", "ckpt/first"],
         weights="model",
     ),
-    "guide-best-model": Program(
-        "docs/guides/best-model.md",
-        [Start(stop_after_save=1), Start()],
-        runs=["ckpt/best"],
-        weights="state",
+    "guide-experiments": Program(
+        "docs/guides/experiments.md",
+        TWICE,
+        runs=["ckpt/demo", "ckpt/slower"],
+        before=NAMES + PARENT,
+        variables={"TIERKEEP_EVERY": "50"},
+        edits={"train(batch)": "train(model, optimizer, batch)"},
+        weights="model",
+    ),
+    "guide-export": Program(
+        "docs/guides/export.md",
+        TWICE,
+        runs=["ckpt/from-torch", "ckpt/from-dcp"],
+        # The metadata of newer releases of torch needs it, which 0.4.0 does not know.
+        variables={"TIERKEEP_ALLOW_PICKLE": "builtins:getattr"},
+        before=NAMES + OLD_CHECKPOINTS,
+        edits={"saved = torch.load(": "export(); saved = torch.load("},
+        weights="model",
     ),
     "guide-failures": Program(
         "docs/guides/failures.md",
         TWICE,
-        runs=["ckpt/hang"],
+        runs=["ckpt/spot", "ckpt/hang"],
         edits={"time.sleep(10)": "pass"},
         weights="state",
     ),
     "guide-frameworks": Program(
-        "docs/guides/frameworks.md",
-        TWICE,
-        runs=["ckpt/gpt"],
-        before=NAMES,
-        edits={"tierkeep:///": "tierkeep://$PWD/"},
-        weights="model",
+        "docs/guides/frameworks.md", TWICE, runs=["ckpt/gpt"], before=NAMES, weights="model"
     ),
     "guide-jax": Program(
         "docs/guides/jax.md",
@@ -220,30 +225,16 @@ PROGRAMS = {
         [*STOPPED, Start()],
         runs=["ckpt/gpt", "ckpt/epochs"],
         before=NAMES,
-        edits={'every="auto"': "every=50"},
+        variables={"TIERKEEP_EVERY": "50"},
         weights="model",
     ),
-    "guide-migrate": Program(
-        "docs/guides/migrate.md",
-        TWICE,
-        runs=["ckpt/from-torch", "ckpt/from-dcp"],
-        before=NAMES + OLD_CHECKPOINTS,
-        edits={"saved = torch.load(": "export(); saved = torch.load("},
-        weights="model",
-    ),
-    "guide-preemption": Program("docs/guides/preemption.md", TWICE, ["ckpt/spot"], weights="state"),
     "guide-pytorch": Program(
         "docs/guides/pytorch.md",
         [Start(stop_after_update=60), Start()],
-        runs=["ckpt/gpt", "ckpt/dcp"],
+        runs=["ckpt/gpt"],
         before=NAMES,
-        edits={"ckpt/gpt/step-": "ckpt/dcp/step-"},
         weights="model",
     ),
-    "guide-recipes": Program(
-        "docs/guides/recipes.md", TWICE, ["ckpt/gpt"], before=NAMES + THREE_STEPS, weights="model"
-    ),
-    "guide-weights": Program("docs/guides/weights.md", TWICE, ["ckpt/tuned"], weights="model"),
 }
 
 
