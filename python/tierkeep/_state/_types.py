@@ -102,16 +102,17 @@ def name_of(cls: type) -> str:
 
 
 def find_type(type_name: str, live: object = MISSING) -> type | None:
+    """The class of that name. If its module no longer has it, `live` may show where it has gone."""
     if live is not MISSING and name_of(type(live)) == type_name:
         return type(live)
     module, _, qualname = type_name.partition(":")
     found: Any = sys.modules.get(module)
     for part in qualname.split("."):
         # Not getattr, because a module's `__getattr__` may import something.
-        if not isinstance(found, type | types.ModuleType):
-            return None
-        found = vars(found).get(part)
-    return found if isinstance(found, type) else None
+        found = vars(found).get(part) if isinstance(found, type | types.ModuleType) else None
+    if isinstance(found, type):
+        return found
+    return type(live) if live is not MISSING and type(live).__qualname__ == qualname else None
 
 
 def make_named_tuple(saved: _markers.NamedTuple, values: list[Any], live: object = MISSING) -> Any:
