@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{Place, Ran, model, save};
+use crate::common::{Place, Ran, model, save_with_tags};
 use serde_json::json;
 use tierkeep::{
     ErrorKind, Target,
@@ -125,7 +125,7 @@ fn until(what: &str, mut so: impl FnMut() -> bool) {
 
 /// Saves a step; it is in the level when this returns.
 fn saved(trainer: &Checkpointer, step: u64, level: Level) {
-    let save = save(trainer, step, &model(0, step));
+    let save = save_with_tags(trainer, step, &model(0, step), Vec::new());
     assert!(save.poll(level, false, PATIENCE).unwrap());
 }
 

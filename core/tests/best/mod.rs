@@ -126,6 +126,7 @@ fn best_checkpoints_are_kept_in_addition_to_the_newest() {
 
 #[test]
 fn metrics_added_after_a_save_are_stored_and_used_to_pick_the_best_checkpoint() {
+    const NAMED: &str = "tierkeep:named"; // So that only the metric keeps a step.
     let places = Places::new();
     let ckpt = Checkpointer::open(keeping_best(&places, 1, Mode::Max)).unwrap();
     ckpt.begin(&Target::Newest.strict()).unwrap();
@@ -134,11 +135,11 @@ fn metrics_added_after_a_save_are_stored_and_used_to_pick_the_best_checkpoint() 
         wait(&weights.save(&ckpt, step, &[("lr", 0.1)], &["early"]).unwrap(), Level::Disk);
         let better = if step == 2 { 5.0 } else { 1.0 };
         let news = [("loss", better), ("lr", 0.1)];
-        let again = weights.save(&ckpt, step, &news, &["evaluated"]).unwrap();
+        let again = weights.save(&ckpt, step, &news, &["evaluated", NAMED]).unwrap();
         assert_eq!(again.step(), step);
         let notes = || common::files(&places.destination().join("_notes"));
         let before = notes(); // Retention may delete those of older steps at any time.
-        weights.save(&ckpt, step, &news, &["evaluated"]).unwrap();
+        weights.save(&ckpt, step, &news, &["evaluated", NAMED]).unwrap();
         weights.save(&ckpt, step, &[], &[]).unwrap();
         assert!(notes().iter().all(|note| before.contains(note)), "nothing new writes nothing");
     }
@@ -147,10 +148,10 @@ fn metrics_added_after_a_save_are_stored_and_used_to_pick_the_best_checkpoint() 
     let reader = Reader::open(&places.destination(), Some(places.ram())).unwrap();
     let steps = reader.steps().unwrap();
     assert_eq!(steps[0].metrics, [("loss".into(), 5.0), ("lr".into(), 0.1)].into());
-    assert_eq!(steps[0].tags, ["early", "evaluated"]);
+    assert_eq!(steps[0].tags, ["early", "evaluated", NAMED]);
     let next = Checkpointer::open(places.config()).unwrap();
     let found = next.begin(&Target::Newest.strict()).unwrap();
-    assert_eq!(meta_of(&found.unwrap()).unwrap().tags, ["early", "evaluated"]);
+    assert_eq!(meta_of(&found.unwrap()).unwrap().tags, ["early", "evaluated", NAMED]);
 }
 
 #[test]

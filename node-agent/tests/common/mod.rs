@@ -196,6 +196,16 @@ pub fn save(
     step: u64,
     stored: &[TestTensor],
 ) -> tierkeep::persist::save::Save {
+    save_with_tags(ckpt, step, stored, vec!["small".into()])
+}
+
+/// A tag sends its step to all tiers.
+pub fn save_with_tags(
+    ckpt: &Checkpointer,
+    step: u64,
+    stored: &[TestTensor],
+    tags: Vec<String>,
+) -> tierkeep::persist::save::Save {
     let leaf = |s: &TestTensor| {
         Value::Tensor(TensorRef {
             name: match &s.spec.part_of {
@@ -241,11 +251,7 @@ pub fn save(
     let request = SaveRequest {
         step,
         state: State { tree: Value::Dict(top), tensors: tensors.collect() },
-        meta: Meta {
-            metrics: [("loss".to_owned(), 0.25)].into(),
-            tags: vec!["small".into()],
-            saved_unix_ms: 0,
-        },
+        meta: Meta { metrics: [("loss".to_owned(), 0.25)].into(), tags, saved_unix_ms: 0 },
         overlap: false,
         bring: None,
         skip_if_busy: false,
