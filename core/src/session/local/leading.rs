@@ -139,7 +139,7 @@ impl LocalSession {
             keep_announcing(&peers, &lead, &context, &leading, is_set_aside, first_round);
         })?;
         if ours.number > 1 {
-            let _ = has_ended.recv_timeout(ANNOUNCED_WITHIN); // Late agents are told later.
+            let _ = has_ended.recv_timeout(ANNOUNCED_WITHIN); // Late agents get it later.
         }
         Ok(())
     }
